@@ -5,9 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 on_first_use: list[Callable[[], object]] = []
+on_init: list[Callable[[], object]] = []
 
 
 def note_use() -> None:
     """Call each function of ``on_first_use`` once."""
     while on_first_use:
         on_first_use.pop()()
+
+
+def note_init() -> None:
+    """Call each function of ``on_init`` once. Unlike a first use, this is always ``shoal.init``."""
+    while on_init:
+        on_init.pop()()

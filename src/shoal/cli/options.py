@@ -1,6 +1,8 @@
 """Options that several commands have."""
 
+import sys
 from dataclasses import replace
+from importlib.util import find_spec
 from typing import Annotated
 
 import typer
@@ -15,7 +17,7 @@ JsonFlag = Annotated[
     bool, typer.Option("--json", help="Print one JSON document; logs go to stderr.")
 ]
 ModuleFlag = Annotated[
-    bool, typer.Option("--module", "-m", help="TRAIN.PY is a module's name, as with python -m.")
+    bool, typer.Option("--module", "-m", help="The script is a module's name, as with python -m.")
 ]
 ScalingOption = Annotated[
     str | None,
@@ -48,6 +50,18 @@ AdaptOption = Annotated[
         help="Apply shoal's adapter to the script's Trainer, so that the script needs no edit.",
     ),
 ]
+
+
+def check_framework(adapt: str | None) -> None:
+    """Raise ``UsageError`` unless ``--adapt`` is omitted, or names a framework that is installed."""
+    if RunOverrides(adapt=adapt).adapt is None:
+        return
+    packages = ("lightning", "pytorch_lightning") if adapt == "lightning" else ("transformers",)
+    if not any(map(find_spec, packages)):
+        raise UsageError(
+            f"--adapt {adapt} needs {adapt}, which {sys.executable} does not have. Install shoal in "
+            f"the script's environment, or run: pip install 'shoal[{adapt}]'"
+        )
 
 
 def add_batch_policy(overrides: RunOverrides, text: str | None) -> RunOverrides:

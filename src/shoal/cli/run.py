@@ -23,6 +23,7 @@ from shoal.cli.options import (
     BatchPolicyOption,
     ScalingOption,
     add_batch_policy,
+    check_framework,
 )
 from shoal.cli.torchrun import (
     UNSUPPORTED,
@@ -37,6 +38,7 @@ from shoal.distributed.control.overrides import RunOverrides, parse_growth
 from shoal.distributed.control.security import enable_tls
 from shoal.distributed.elastic.timeouts import parse_timeouts
 from shoal.errors import UsageError
+from shoal.integrations.adapt import RunCommand
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, choose_hash_seed, parse_workers
 from shoal.launcher.size_placeholders import ACCUMULATION, WORKERS
@@ -62,11 +64,6 @@ _COMMON_OPTIONS = (
     "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule "
     "--resume-from --scaling --local-batch"
 )
-# Restart mode refuses these, or they continue a run. A command that an error suggests omits them.
-_NOT_FOR_A_NEW_RESTART_RUN = (
-    "--adapt --global-batch --batch-growth --batch-policy --scaling --lr-factor --max-steps --schedule "
-    "--advice --replica-size --groups --group-by --rebalance --resume --module -m"
-)
 _TYPED_OPTIONS = "shoal.typed_options"
 
 
@@ -78,6 +75,12 @@ class TrainingProgram:
     module: str | None
     runner: Path | None
     arguments: tuple[str, ...]
+
+    @property
+    def words(self) -> list[str]:
+        """The end of its ``shoal run`` command."""
+        target = ["-m", self.module] if self.module else [str(self.train_script)]
+        return [*target, *self.arguments]
 
 
 def check_ray_options(address: str | None, resources: list[str] | None) -> None:
@@ -739,7 +742,9 @@ def run(
     # The default join timeout is ignored, because it would evict a worker in `fleet.long_operation()`.
     is_unlimited = not _is_given(context, "join_timeout")
     timeouts = parse_timeouts(timeout or ())
-    program = find_program(train_script, arguments, is_module=is_module, data=data, smoke=smoke)
+    program = find_program(
+        train_script, arguments, is_module=is_module, data=data, smoke=smoke, adapt=adapt
+    )
     start, minimum, maximum = parse_workers(workers)
     events = event_script.load(script) if script else ()
 
@@ -799,7 +804,9 @@ def run(
         overrides=overrides,
         hash_seed=choose_hash_seed(seed),
         forks=not no_fork,
-        typed_options=tuple(context.meta.get(_TYPED_OPTIONS, ())),
+        user_command=RunCommand(
+            options=context.meta.get(_TYPED_OPTIONS, ()), program=program.words
+        ),
     )
     # The replica size is checked against the number of workers, which torchrun's flags may set.
     config = torchrun.apply(config)
@@ -887,11 +894,10 @@ def _warn_of_misplaced_options(context: typer.Context, config: LaunchConfig) -> 
 def _warn_of_unfilled_placeholders(config: LaunchConfig) -> None:
     values = {argument.rpartition("=")[2] for argument in config.arguments}
     if config.local_batch is None and (names := sorted(values & {ACCUMULATION, WORKERS})):
-        echo(
-            f"shoal: The script gets {names[0]} as it is. To have it filled in, pass --global-batch "
-            "and --local-batch.",
-            err=True,
-        )
+        advice = "To have it filled in, pass --global-batch and --local-batch."
+        if config.overrides.adapt:
+            advice = "Give its value for the starting size, since --adapt holds the global batch."
+        echo(f"shoal: The script gets {names[0]} as it is. {advice}", err=True)
 
 
 def find_program(
@@ -901,6 +907,7 @@ def find_program(
     is_module: bool,
     data: Path | None = None,
     smoke: bool = False,
+    adapt: str | None = None,
 ) -> TrainingProgram:
     """Find the script, module or recipe that the command line names, and check a recipe's arguments."""
     module = str(target) if is_module else None
@@ -916,6 +923,11 @@ def find_program(
     for_recipe += ["--smoke"] if smoke else []
     all_arguments = (*(arguments or ()), *for_recipe)
     runner = None
+    check_framework(adapt)
+    if adapt and _is_recipe(script):
+        raise UsageError(
+            f"--adapt needs a script or a module, and {script} is neither. For a module, add -m."
+        )
     if _is_recipe(script):
         from shoal.recipes.config import WORKER_SCRIPT, parse_command
 
@@ -1041,7 +1053,7 @@ class _RunCommand(TyperCommand):
             for name in parameter.opts + parameter.secondary_opts
         }
         args, index = list(args), 0
-        kept = ctx.meta[_TYPED_OPTIONS] = []
+        typed = ctx.meta[_TYPED_OPTIONS] = []
         while index < len(args) and args[index].startswith("-") and args[index] != "--":
             given, equals, value = args[index].partition("=")
             name = given.replace("_", "-")
@@ -1049,8 +1061,8 @@ class _RunCommand(TyperCommand):
                 raise UsageError(f"torchrun's {given} is not supported. {UNSUPPORTED[name]}.")
             args[index] = name + equals + value
             end = index + 1 + (takes_value.get(name, False) and not equals)
-            if name not in _NOT_FOR_A_NEW_RESTART_RUN.split():
-                kept += args[index:end]
+            if name not in ("-m", "--module"):
+                typed.append(args[index:end])
             index = end
         return super().parse_args(ctx, args)
 

@@ -10,32 +10,38 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
+from itertools import chain
 from types import ModuleType
 
 from shoal._support.import_watch import after_import
-from shoal.integrations import transformers_adapt
 
 # The run's ``RunOverrides.adapt``. A fork server gets no overrides, since they may differ between its forks.
 ADAPT_VARIABLE = "SHOAL_ADAPT"
 COMMAND_VARIABLE = "SHOAL_USER_COMMAND"
 LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+# Restart mode refuses these, and cannot resume an adapter's run.
+_NOT_FOR_RESTARTS = frozenset(
+    {"--adapt", "--resume", "--replica-size", "--groups", "--group-by", "--rebalance"}
+    | {"--global-batch", "--batch-growth", "--batch-policy", "--scaling", "--lr-factor"}
+    | {"--max-steps", "--schedule", "--advice"}
+)
 
 _framework: str | None = None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RunCommand:
     """The user's ``shoal run`` command, from which an error builds the one that it suggests.
 
     Attributes:
-        options: shoal's options that restart mode also takes.
+        options: Each of shoal's options as it was typed, with its value, except ``-m``.
         program: The script or ``-m MODULE``, and its arguments.
     """
 
-    options: Sequence[str]
-    program: Sequence[str]
+    options: Sequence[Sequence[str]] = ()
+    program: Sequence[str] = ()
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -45,18 +51,28 @@ class RunCommand:
         """Return the command that the launcher gave this worker."""
         if text := os.environ.get(COMMAND_VARIABLE):
             return cls(**json.loads(text))
-        return cls((), sys.argv)
+        return cls(program=sys.argv)
 
-    def format(self, *added_options: str) -> str:
-        return shlex.join(["shoal", "run", *self.options, *added_options, *self.program])
+    def format_with_adapter(self, framework: str) -> str:
+        return self._format(["--adapt", framework], omitted={"--adapt"})
 
     def format_for_restarts(self, resume_args: str, resume_from: str) -> str:
-        return self.format("--resume-args", resume_args, "--resume-from", resume_from)
+        added = ["--resume-args", resume_args, "--resume-from", resume_from]
+        return self._format(added, omitted=_NOT_FOR_RESTARTS)
+
+    def _format(self, added: Sequence[str], omitted: Collection[str]) -> str:
+        kept = [option for option in self.options if option[0].partition("=")[0] not in omitted]
+        return shlex.join(["shoal", "run", *chain(*kept), *added, *self.program])
 
 
 def is_adapting() -> bool:
     """Return whether this process runs under ``--adapt``."""
     return ADAPT_VARIABLE in os.environ
+
+
+def build_variables(framework: str | None, command: RunCommand) -> dict[str, str]:
+    """Return the environment variables that make a worker or a trial adapt ``framework``, if any."""
+    return {ADAPT_VARIABLE: framework, COMMAND_VARIABLE: command.to_json()} if framework else {}
 
 
 def format_restart_advice(resume_args: str, resume_from: str) -> str:
@@ -78,6 +94,8 @@ def watch_imports() -> None:
         return
     _framework = os.environ.get(ADAPT_VARIABLE)
     if _framework == "transformers":
+        # By name, because the launcher imports this module, and the adapters import torch and this module.
+        transformers_adapt = importlib.import_module("shoal.integrations.transformers_adapt")
         after_import("accelerate.state", transformers_adapt.watch_accelerate)
         after_import("transformers.training_args", transformers_adapt.watch_arguments)
         after_import("transformers.trainer", transformers_adapt.watch_trainers)

@@ -20,7 +20,7 @@ from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.distributed.control.event_script import worker_counts
 from shoal.distributed.control.failover import LEASE_VARIABLE
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
-from shoal.integrations.adapt import ADAPT_VARIABLE, COMMAND_VARIABLE
+from shoal.integrations.adapt import ADAPT_VARIABLE, COMMAND_VARIABLE, build_variables
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
 from shoal.launcher.forking.preload import RESUME_ARGUMENTS_VARIABLE
@@ -260,9 +260,7 @@ def worker_environment(
         environment["SHOAL_REPLICA_SIZE"] = str(config.replica_size)
     if config.resume_arguments or config.local_batch:
         environment[RESUME_ARGUMENTS_VARIABLE] = "1"
-    if config.overrides.adapt:
-        environment[ADAPT_VARIABLE] = config.overrides.adapt
-        environment[COMMAND_VARIABLE] = config.user_command.to_json()
+    environment |= build_variables(config.overrides.adapt, config.user_command)
     if not config.forks:
         environment[FORK_VARIABLE] = "0"
     if config.resume:

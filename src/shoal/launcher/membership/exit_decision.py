@@ -30,8 +30,8 @@ from shoal.launcher.worker.worker_main import DIVERGED
 # This many exceptions before the first commit stop the run.
 MAX_STARTUP_EXCEPTIONS = 3
 MEMORY_ADVICE = (
-    "To use less memory at the same batch size, pass micro_batch=N to fleet.batches, which then "
-    "accumulates gradients over passes of N samples. With a trainer, use its gradient accumulation."
+    "To use less memory at the same batch size, accumulate gradients over smaller passes. Use a trainer's "
+    "own setting for that, or in a loop with fleet.batches, pass micro_batch=N."
 )
 HOW_TO_RESUME = (
     "Pass the arguments that make the script resume, as in --resume-args '--resume {checkpoint}' "

@@ -64,6 +64,7 @@ class Attempt:
         step_times: The number and Unix time of rank 0's steps. Old ones are thinned.
         has_compiled_steps: Rank 0 steps inside ``torch.compile``, where nothing is counted.
         handles_sigterm, schedule_counts_workers: See :mod:`shoal.launcher.worker.script_traits`.
+        adaptable_framework: The value of ``--adapt`` that would suit the script, if any would.
     """
 
     number: int = 0
@@ -85,6 +86,7 @@ class Attempt:
     has_compiled_steps: bool = False
     handles_sigterm: bool = False
     schedule_counts_workers: bool = False
+    adaptable_framework: str = ""
 
     @property
     def has_stepped(self) -> bool:
@@ -264,6 +266,7 @@ class ModeService:
         has_compiled_steps: bool = False,
         handles_sigterm: bool = False,
         schedule_counts_workers: bool = False,
+        adaptable_framework: str = "",
     ) -> None:
         """Record how many optimizer steps and writes to its output a worker in restart mode has made.
 
@@ -284,6 +287,7 @@ class ModeService:
                 attempt.active_at = self._registry.clock()
             attempt.handles_sigterm |= handles_sigterm
             attempt.schedule_counts_workers |= schedule_counts_workers
+            attempt.adaptable_framework = adaptable_framework or attempt.adaptable_framework
             attempt.has_compiled_steps |= has_compiled_steps
             attempt.steps = max(attempt.steps, steps)
             attempt.add_step_times(steps, times)

@@ -306,7 +306,7 @@ def format_noise(result: Row) -> list[str]:
     return [
         *lines,
         f"The modeled time assumes a core or a GPU for each worker. {communication}",
-        "With more workers alone, and the same epochs and learning rate, the loss usually ends "
+        "With a larger batch alone, and the same epochs and learning rate, the loss usually ends "
         "higher. The noise scale is a rough guide, so the intervals allow it to be off by a factor "
         f"of {_PROXY_FACTOR}. If this run's learning rate is too low, it can be too high by more than that. "
         "Before paying for more workers, confirm it with `shoal study run`.",

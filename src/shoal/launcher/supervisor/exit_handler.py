@@ -384,7 +384,9 @@ class ExitHandler:
             )
         members = registry.members()
         copies = sum(m.code == SUCCESS and m.leave_requested_at is None for m in members)
-        if copies > 1 and all(m.connected_at is None for m in members):
+        has_run_alone = copies > 1 and all(m.connected_at is None for m in members)
+        # Under --adapt, a worker refuses that itself, unless its trainer only evaluates.
+        if has_run_alone and not self.config.overrides.adapt:
             self.fail(
                 FAILURE,
                 f"The script never called shoal.init or created a process group, so {copies} workers each "
@@ -433,7 +435,7 @@ class ExitHandler:
         if ran_alone and member.connected_at is None and member.leave_requested_at is None:
             if self.registry.state.ever_committed:
                 self._report_exit_in_setup(member)
-            elif not self._warned_no_init:
+            elif not (self._warned_no_init or self.config.overrides.adapt):
                 self._warned_no_init = True
                 self.outputs.note(
                     f"Warning: {member.name} ended without calling shoal.init, so nothing it "
@@ -445,8 +447,9 @@ class ExitHandler:
         """Explain a later worker whose script ended before ``shoal.init``, although others have trained."""
         log = self.outputs.log_path(member.name)
         output = "in its log on that machine" if member.host else last_line(log)
+        start = "its trainer's loop" if self.config.overrides.adapt else "shoal.init"
         text = (
-            f"{member.name} exited with code 0 before it reached shoal.init, so it did not join. A "
+            f"{member.name} exited with code 0 before it reached {start}, so it did not join. A "
             "replacement runs the script's set-up again, including rank 0's, so that code must "
             f"accept the files of the running job. Its last output: {output}"
         )

@@ -409,7 +409,7 @@ class FleetKeeper:
             member = self.registry.get(hang.name)
             assert member is not None
             self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
-            if hang.phase not in ("silent", *WAITING_PHASES):
+            if hang.phase not in ("silent", *WAITING_PHASES) and not self.config.overrides.adapt:
                 self.outputs.note(
                     f"If {hang.name} was working, wrap that code in `with "
                     "fleet.long_operation():`, or raise --hang-seconds."
@@ -441,8 +441,9 @@ class FleetKeeper:
             )
         else:
             names = ", ".join(member.name for member in starting)
+            start = "the trainer's loop" if self.config.overrides.adapt else "shoal.init"
             self.outputs.note(
-                f"Still waiting for {names} to reach shoal.init after {seconds:.0f} s. The script's "
+                f"Still waiting for {names} to reach {start} after {seconds:.0f} s. The script's "
                 "set-up has no time limit."
             )
 

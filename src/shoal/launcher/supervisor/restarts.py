@@ -50,6 +50,7 @@ from shoal.launcher.worker_group import WorkerGroup
 # How long the next attempt waits for another machine to register its new workers.
 RETURN_SECONDS = 5.0
 _PORTING = "A script that calls shoal loses one step instead, and restarts only the failed worker."
+_ADAPTING = "This trainer can keep training through failures and resizes, with no edit:"
 
 
 class AttemptPhase(enum.Enum):
@@ -98,6 +99,7 @@ class RestartCoordinator:
         self._lacking_since: float | None = None
         self._returning: dict[str, float] = {}  # until when each machine is awaited
         events = read_events(config.run_dir)
+        self._has_mentioned_adapt = any(_ADAPTING in str(event.get("text")) for event in events)
         self._checkpoints = ScriptCheckpoints(
             config.resume_options, config.run_dir, config.started_at
         )
@@ -211,6 +213,7 @@ class RestartCoordinator:
         if (attempt.steps or self.has_finished_rank) and (refusal := self.config.restart_refusal):
             return self.exits.fail(USER_ERROR, refusal)
         self._resizes.watch()
+        self._mention_adapt(attempt.adaptable_framework)
         for member in self.modes.list_ranks():
             is_early = member.exited_at is not None and member.exited_at < self._decided_at
             if is_early and attempt.number == 0 and member not in self._exited:
@@ -224,6 +227,13 @@ class RestartCoordinator:
             self._end_attempt(now)
         if self._phase is AttemptPhase.RUNNING and not registry.state.is_ending:
             self._handle_stalls(now)
+
+    def _mention_adapt(self, framework: str) -> None:
+        if not framework or self._has_mentioned_adapt:
+            return
+        self._has_mentioned_adapt = True
+        replaced = " in place of restart mode's options" if self.config.restart_option else ""
+        self.outputs.note(f"{_ADAPTING} start your next run with --adapt {framework}{replaced}.")
 
     def _has_failure(self) -> bool:
         return any(m.code != SUCCESS and m.leave_requested_at is None for m in self._exited)

@@ -10,9 +10,9 @@ from pathlib import Path
 from shoal.launcher.forking.imports import find_module
 
 
-def find_module_file(name: str) -> Path | None:
-    """Return the file that ``python -m name`` would run, without importing any package."""
-    specs = list(find_module(f"{name}.__main__", os.getcwd()))
+def find_module_file(name: str, directory: Path | None = None) -> Path | None:
+    """Return the file that ``python -m name`` would run in a directory, without importing any package."""
+    specs = list(find_module(f"{name}.__main__", os.path.abspath(directory or ".")))
     depth = name.count(".") + 1
     if len(specs) < depth or specs[-1].submodule_search_locations is not None:
         return None

@@ -30,6 +30,7 @@ from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.size_placeholders import fill_placeholders
 from shoal.launcher.worker import script_traits
 from shoal.launcher.worker.generators import separate_generators
+from shoal.launcher.worker.trainers import find_running_trainer
 
 if TYPE_CHECKING:
     from shoal.distributed.control.client import BackgroundCaller, ControlClient
@@ -77,6 +78,7 @@ class ScriptLink:
         self._step_times: deque[tuple[int, float]] = deque(maxlen=_TIMES_PER_REPORT)
         self._has_compiled_steps = False
         self._schedule_counts_workers = False
+        self._adaptable_framework = ""
         self._optimizer_id: int | None = None
         self._stepped_parts: set[int] = set()
         self._send_claims: Callable[[], None] = lambda: None
@@ -195,6 +197,7 @@ class ScriptLink:
             if self._optimizer_id is None:
                 self._optimizer_id = id(optimizer)
                 self._warn_if_alone()
+                self._note_trainer()
                 self.on_first_step()
             if id(optimizer) == self._optimizer_id and self._begins_step(optimizer):
                 self._step_times.append((self._steps + 1, time.time()))
@@ -205,6 +208,10 @@ class ScriptLink:
         if not self.uses_shoal:
             hook = module.register_optimizer_step_post_hook(count)
             self._stop_counting = _STEPS.track(hook.remove)
+
+    def _note_trainer(self) -> None:
+        if (running := find_running_trainer()) is not None and running.is_adaptable:
+            self._adaptable_framework = running.framework
 
     def _begins_step(self, optimizer: Any) -> bool:
         """DeepSpeed's ZeRO steps its optimizer once per part of the model, so a step ends when one repeats."""
@@ -259,6 +266,7 @@ class ScriptLink:
                 "has_compiled_steps": self._has_compiled_steps,
                 "handles_sigterm": script_traits.handles_sigterm(),
                 "schedule_counts_workers": self._schedule_counts_workers,
+                "adaptable_framework": self._adaptable_framework,
             }
         elif is_last:  # Rank 0 may have been killed before its report.
             body["times"] = [at for step, at in self._step_times.copy() if step <= steps]

@@ -33,6 +33,7 @@ from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.late_imports import LateImports
 from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders
 from shoal.launcher.forking.server import serve
+from shoal.launcher.worker.adapt_guard import require_adapter
 from shoal.launcher.worker.exit_line import format_exit_line
 from shoal.launcher.worker.generators import list_unseeded, seed_generators
 from shoal.launcher.worker.script_link import ScriptLink
@@ -297,7 +298,8 @@ def main(script: str, arguments: list[str]) -> int:
         # In place, because the fork server's imports may refer to this list.
         sys.argv[:] = [script, *map(expand_macros, arguments)]
         report_late_imports(late)
-        run_as_main(script)
+        with require_adapter():
+            run_as_main(script)
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code not in (None, 0):
             # The fleet's exit handler reads this to tell a failure from a ``break``.
@@ -312,7 +314,8 @@ def main(script: str, arguments: list[str]) -> int:
             text = "".join(traceback.format_exception(type(error), error, trace))
             sys.stderr.write(text)
             _link.report_error(text)
-            if _link.is_restart_mode or not lacks_process_group(error):
+            is_unedited = _link.is_restart_mode or adapt.is_adapting()
+            if is_unedited or not lacks_process_group(error):
                 return end_output(1)
             return end_output(USAGE, f"shoal: {NO_PROCESS_GROUP}\n")
         if status == RESUMABLE and was_unneeded():
