@@ -29,6 +29,7 @@ from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
 from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
+from shoal.study.studied_script import ScriptCommand
 
 SCRIPTS = Path("benchmarks/advice/scripts")
 
@@ -46,7 +47,7 @@ def train_baselines(path: Path, directory: Path) -> dict[str, Any]:
     """Train the script as it is and the guess on the fresh seeds."""
     journal, seeds, guess = directory / "reference.jsonl", criteria.FRESH_SEEDS, criteria.GUESS
     with undoing_writes(Path.cwd()), closing(TrialServer()) as server:
-        script, facts = inspect_script(server, path, [], None)
+        script, facts = inspect_script(server, ScriptCommand(os.path.relpath(path)), None)
         runs = WholeRuns(server, script, journal, "val/loss")
         own = [runs.train_own(facts["global_batch"], facts["steps"], seed=seed) for seed in seeds]
         batch = guess * facts["global_batch"]

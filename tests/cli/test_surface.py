@@ -13,8 +13,9 @@ SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
   --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json
   [-- ARGS]... --out --metric --max-steps --max-trainings --time-limit --link-workers --compare
-  --max-workers --growing
+  --max-workers --growing --module/-m --adapt
 check: TRAIN.PY [ARGS]... --steps --json --module/-m --replica-size --global-batch --batch-policy --scaling
+  --adapt
 doctor: [RUN] --json --gpus
 recipes: [NAME] --variant --json
 release: RUN [DEVICE] --json
@@ -45,7 +46,7 @@ study import: ARCHIVE DIR --processes --json --column --run-pattern
 study plan: STUDY --processes --full --json --pilot-seconds
 study recenter: STUDY --out --widen --name --json
 study run: STUDY [-- ARGS]... --out --processes --device --full --confirm --open --json --ray
-  --ray-resource --goal --max-steps --trials --time-limit
+  --ray-resource --goal --max-steps --trials --time-limit --module/-m --adapt
 study status: STUDY --json
 """
 

@@ -17,6 +17,7 @@ from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.pilot import inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
+from shoal.study.studied_script import ScriptCommand
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
@@ -121,7 +122,7 @@ def descend(rates, weight=(0.0, 0.0, 0.0, 0.0)):
 
 def test_trial_has_the_batch_factor_and_length_that_the_study_asks_for(framework):
     with closing(TrialServer()) as server:
-        script, facts = inspect_script(server, Path("train.py"), [], None)
+        script, facts = inspect_script(server, ScriptCommand("train.py"), None)
         assert (facts["global_batch"], script.max_steps) == (32, 16)
         goal = list_goals("loss<0.1")[0]
         script = replace(script, max_steps=10)

@@ -25,6 +25,7 @@ from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
 from shoal.study.scripts.originals import ORIGINALS_VARIABLE
 from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
+from shoal.study.studied_script import ScriptCommand
 from shoal.trials.records import SearchKey, Trial
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -93,7 +94,7 @@ def descend(weight, bias, rates):
 
 
 def test_trial_matches_plain_pytorch_also_after_a_restore(server):
-    script, facts = inspect_script(server, Path("train.py"), [], None)
+    script, facts = inspect_script(server, ScriptCommand("train.py"), None)
     assert (facts["global_batch"], script.max_steps, script.samples) == (8, 4 * 512, 1024)
     key = SearchKey(curve="script", global_batch=1024, repeat=0)
     trial = Trial(search=key, id=0, unit=(0.0,), parameters={"lr": 3.0}, seed=1, address="")
@@ -112,7 +113,7 @@ def test_trial_matches_plain_pytorch_also_after_a_restore(server):
 
 @pytest.mark.parametrize("arguments", [(), ("prepared",)])
 def test_only_an_evaluation_that_can_be_repeated_is(server, arguments):
-    script, _ = inspect_script(server, Path("train.py"), arguments, None)
+    script, _ = inspect_script(server, ScriptCommand("train.py", tuple(arguments)), None)
     trial = ScriptTrial(server, script, GOAL, global_batch=8, lr_factor=1.0, seed=0)
     with closing(trial):
         trial.advance(2)
@@ -121,7 +122,7 @@ def test_only_an_evaluation_that_can_be_repeated_is(server, arguments):
 
 def open_trial(server, source, *, global_batch=256, lr_factor=1.0):
     Path("train.py").write_text(source)
-    script, _ = inspect_script(server, Path("train.py"), [], None)
+    script, _ = inspect_script(server, ScriptCommand("train.py"), None)
     return closing(
         ScriptTrial(server, script, GOAL, global_batch=global_batch, lr_factor=lr_factor, seed=0)
     )
@@ -167,7 +168,7 @@ def test_swapped_weights_end_the_repetitions_although_they_were_equal_at_first(s
 
 def test_two_evaluations_with_one_name_are_reported(server):
     Path("train.py").write_text(at_epoch_end("fleet.evaluate((x[256:], y[256:]), score)"))
-    script, facts = inspect_script(server, Path("train.py"), [], 8)
+    script, facts = inspect_script(server, ScriptCommand("train.py"), 8)
     pilot = Pilot(server, script, Path("p.jsonl"), log=(lines := []).append, check=lambda: None)
     with pytest.raises(UsageError, match="did not get"):
         pilot.design([GOAL], facts["global_batch"])
@@ -198,7 +199,7 @@ def test_script_may_load_its_cache_but_not_another_trial(server):
     with open_trial(server, setup + source) as trial:
         trial.advance(2)
     with pytest.raises(UsageError, match=r"loads .*last.pt, which another trial"):
-        inspect_script(server, Path("train.py"), [], None)
+        inspect_script(server, ScriptCommand("train.py"), None)
 
 
 def test_ddp_script_has_the_variables_of_a_launched_worker(server):
@@ -227,11 +228,11 @@ sys.exit(str([library.IS_SET, library.PID == os.getpid(), wave.PID == os.getpid(
         closing(TrialServer({"PYTHONPATH": str(library.parent)})) as server,
         pytest.raises(UsageError, match=r"\[True, False, True\]"),
     ):
-        inspect_script(server, Path("train.py"), [], None)
+        inspect_script(server, ScriptCommand("train.py"), None)
 
 
 def test_evaluations_are_dense_only_near_the_goal(server):
-    script, _ = inspect_script(server, Path("train.py"), [], None)
+    script, _ = inspect_script(server, ScriptCommand("train.py"), None)
     trial = ScriptTrial(server, script, GOAL, global_batch=8, lr_factor=1.0, seed=0)
     with closing(trial):
         assert trial.train_to_goal(GRID.points(script.max_steps))
@@ -250,7 +251,7 @@ def test_evaluations_are_dense_only_near_the_goal(server):
     ],
 )
 def test_unusable_goal_stops_after_one_trial(server, goal, message):
-    script, facts = inspect_script(server, Path("train.py"), [], None)
+    script, facts = inspect_script(server, ScriptCommand("train.py"), None)
     script = replace(script, max_steps=40)
     pilot = Pilot(server, script, Path("p.jsonl"), log=(lines := []).append, check=lambda: None)
     with pytest.raises(UsageError, match=message):
@@ -274,7 +275,7 @@ def test_unusable_goal_stops_after_one_trial(server, goal, message):
 def test_script_that_cannot_be_studied(server, source, message):
     Path("train.py").write_text(source)
     with pytest.raises(UsageError, match=re.compile(message, re.S)):
-        inspect_script(server, Path("train.py"), [], None)
+        inspect_script(server, ScriptCommand("train.py"), None)
 
 
 def test_step_time_leaves_out_the_scripts_own_evaluation(server):
@@ -284,7 +285,7 @@ def test_step_time_leaves_out_the_scripts_own_evaluation(server):
     )
     step = "fleet.step(); hours += [1] * (fleet.step_count % 3 == 0)"
     Path("train.py").write_text(clock + SCRIPT.replace("fleet.step()", step))
-    assert time_script(inspect_script(server, Path("train.py"), [], None)[0], 8) < 600
+    assert time_script(inspect_script(server, ScriptCommand("train.py"), None)[0], 8) < 600
 
 
 def test_study_and_its_advice_have_the_whole_schedule_at_each_batch(server):
@@ -292,7 +293,7 @@ def test_study_and_its_advice_have_the_whole_schedule_at_each_batch(server):
     decay = "schedule=shoal.schedules.cosine(64), scaling=shoal.scaling.Linear(reference_batch=8)"
     source = SCRIPT.replace("optimizer)", f"optimizer, {decay})").replace("lr=0.01", "lr=0.15")
     Path("train.py").write_text(source.replace("epochs(4)", "epochs(1)"))
-    script, facts = inspect_script(server, Path("train.py"), [], None)
+    script, facts = inspect_script(server, ScriptCommand("train.py"), None)
     (goal, _) = list_goals("loss<0.12")
     pilot = Pilot(server, script, Path("p.jsonl"), log=print, check=lambda: None)
     pilot.record_schedule(goal, 8, facts["steps"])
@@ -312,7 +313,7 @@ def test_study_and_its_advice_have_the_whole_schedule_at_each_batch(server):
         min_steps=0.0,
         min_samples=batch * length / 1.5,
     ).write(Path())
-    advised = follow_advice(Path(), spec, ["train.py"], 1, RunOverrides())
+    advised = follow_advice(Path(), spec, ScriptCommand("train.py"), 1, RunOverrides())
     assert (advised.max_steps, advised.end_step) == (length, None)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(OVERRIDES_VARIABLE, json.dumps(advised.to_dict()))

@@ -19,6 +19,7 @@ SAMPLER_FOLLOWS_SIZE = (
     "The script chooses its sampler by the number of workers. Use the DistributedSampler on one worker "
     "too, which works after shoal.init_process_group()."
 )
+FIX_SIZE = "fix the size with --workers N:N"
 # The likely cause of a difference, by the first word of the entry's name, or else by the quantity.
 _CAUSES_BEFORE_RESTART = {
     SAMPLES: (
@@ -130,6 +131,16 @@ def likely_cause(difference: Difference, *, after_restart: bool, is_split: bool)
     return causes.get(kind) or causes[difference.quantity]
 
 
+def explain_adapted(*, after_restart: bool) -> str:
+    """Explain a difference under ``--adapt``, whose user may not own the script."""
+    if after_restart:
+        return (
+            "The script keeps state outside its trainer's checkpoint, so a new worker lacks it. The "
+            "script's own resume loses it too. Turn off the feature that has it, if the difference matters."
+        )
+    return f"The script's result depends on the number of workers. If the difference matters, {FIX_SIZE}."
+
+
 def explain_later_change(difference: Difference, variables: Sequence[str]) -> str:
     """Explain an entry that a new process did not lack, but computed wrongly.
 
@@ -154,7 +165,11 @@ def add_variables(cause: str, variables: Sequence[str]) -> str:
 
 
 def explain_resize_error(
-    place: str = "", *, has_stale_length: bool = False, global_batch: int | None = None
+    place: str = "",
+    *,
+    has_stale_length: bool = False,
+    global_batch: int | None = None,
+    is_adapted: bool = False,
 ) -> str:
     """Explain an exception that the script raises only after its number of workers has changed.
 
@@ -163,6 +178,8 @@ def explain_resize_error(
         has_stale_length: whether the run has warned about a stored ``len(loader)``.
         global_batch: the one that would keep the number of steps, if the run does not hold it yet.
     """
+    if is_adapted:
+        return f"The script depends on the number of workers that it started with, so {FIX_SIZE}."
     hold = f", or hold the batch with --global-batch {global_batch}" if global_batch else ""
     if place.endswith("lr_scheduler.py"):
         return (

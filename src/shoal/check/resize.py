@@ -152,7 +152,9 @@ def _qualify_batch(advice: str) -> str:
     return re.sub(r"--global-batch \d+", r"\g<0> (for a start on two workers)", advice)
 
 
-def explain_error(error: Difference, outcome: Outcome, setup: Row) -> Difference:
+def explain_error(
+    error: Difference, outcome: Outcome, setup: Row, *, is_adapted: bool = False
+) -> Difference:
     """Add the situation and the remedy to an error that the script has only at another size."""
     rows = [row for row in outcome.of_kind("error") if row["worker"] == error.worker]
     if not rows:
@@ -170,12 +172,18 @@ def explain_error(error: Difference, outcome: Outcome, setup: Row) -> Difference
     error = replace(error, detail=f"{situation}: {error.detail}")
     if rows[0].get("is_refusal"):  # Its text has a remedy.
         has_other_order = number >= 2 * size and rows[0]["raised_in"].endswith("epoch_readers.py")
-        return replace(error, cause=causes.SAMPLER_FOLLOWS_SIZE) if has_other_order else error
+        cause = (
+            causes.explain_resize_error(is_adapted=True)
+            if is_adapted
+            else causes.SAMPLER_FOLLOWS_SIZE
+        )
+        return replace(error, cause=cause) if has_other_order else error
     sources = {row["source"] for row in outcome.of_kind("resize_warning")}
     cause = causes.explain_resize_error(
         rows[0].get("raised_in", ""),
         has_stale_length=STALE_LENGTH in sources,
         global_batch=None if is_held or setup["has_own_data"] else setup["global_batch"],
+        is_adapted=is_adapted,
     )
     return replace(error, cause=_qualify_batch(cause))
 

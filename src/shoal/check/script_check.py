@@ -108,6 +108,7 @@ def check_script(
         is_replica_size_given=config.is_replica_size_given,
         overrides=replace(config.overrides, is_trial=True),
         max_restarts=0,
+        user_command=config.user_command,
     )
     check = _ScriptCheck(traced, scratch, announce)
     # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
@@ -173,6 +174,7 @@ class _ScriptCheck:
         self.report = CheckReport()
         self._config = config
         self._user_overrides = config.overrides
+        self._is_adapted = config.overrides.adapt is not None
         self._imposes_batch = False
         self._scratch = scratch
         self._unit = "workers" if config.replica_size == 1 else "replicas"
@@ -198,6 +200,9 @@ class _ScriptCheck:
             if error := survey.find_error():
                 self._conclude("failed", error)
                 return
+            if framework := self._config.overrides.adapt:
+                untrained = f"The script ended without training a {framework} Trainer."
+                raise UsageError(survey.message.rpartition("shoal: ")[2] or untrained)
             raise UsageError(
                 "The script ended without training through shoal. Call shoal.init(model, "
                 "optimizer), and train with fleet.batches, backward and step."
@@ -230,16 +235,19 @@ class _ScriptCheck:
         report.epochs = len({row["epoch"] for row in _first_worker(self._reference.steps)})
         report.global_batch = plan.global_batch
         traces = map(_first_worker, (survey.steps, self._reference.steps))
-        self._warn(*hazards.find_unfinished_schedules(self._setup, *traces))
+        self._warn(
+            *hazards.find_unfinished_schedules(self._setup, *traces, is_adapted=self._is_adapted)
+        )
         self._skip_expected_differences()
         if self._follows_seed(survey, reference) and self._run_scenarios():
             self._check_resize(plan)
         if self._temporaries and report.difference is None:
             text = (
                 f"After a restart, {join_names(sorted(self._temporaries))} had other values "
-                "until the next step or epoch. That changed nothing else that was compared. Register "
-                "what you need, and name the rest in fleet.ignore_state."
+                "until the next step or epoch. That changed nothing else that was compared."
             )
+            if not self._is_adapted:
+                text += " Register what you need, and name the rest in fleet.ignore_state."
             self._warn(Hazard("note", text))
         compared = [name for name in (SAMPLES, LR, LOSS, STATE) if name not in self._skipped]
         report.compared = [name for name in compared if name not in self._skipped_across_workers]
@@ -313,7 +321,7 @@ class _ScriptCheck:
         outcome = self._launch(f"two {self._unit}", 2, [None], finish_step=last)
         self._two_workers = outcome.steps
         self._fails_after_training = outcome.find_error(after_training=True) is not None
-        self._warn(*hazards.find_worker_hazards(outcome))
+        self._warn(*hazards.find_worker_hazards(outcome, is_adapted=self._is_adapted))
         if self._reference.workers == 2:
             self._reference.repeat = outcome
         if not self._agrees(self._reference, outcome, outcome.find_error()):
@@ -372,7 +380,7 @@ class _ScriptCheck:
         error = joined.find_error(is_kill_planned=True)
         if error and error.worker == instructions["survivor"] and not joined.is_refused:
             # The same kill did no harm at a fixed size.
-            error = replace(error, cause=causes.explain_resize_error())
+            error = replace(error, cause=causes.explain_resize_error(is_adapted=self._is_adapted))
         if not self._agrees(self._reference, joined, error):
             return False
         if not comparison.list_restarts(joined.steps):
@@ -406,7 +414,11 @@ class _ScriptCheck:
             outcome, omits_schedules=is_reported or scenario.is_cut
         )
         if error := find_error(outcome):
-            self._conclude("different", resize.explain_error(error, outcome, setup), "resize")
+            self._conclude(
+                "different",
+                resize.explain_error(error, outcome, setup, is_adapted=self._is_adapted),
+                "resize",
+            )
         else:
             report.not_checked += resize.list_gaps(
                 outcome, setup, is_cut=scenario.is_cut, skip_obstacle=obstacle
@@ -504,6 +516,8 @@ class _ScriptCheck:
                 continue
             if has_other_size and _is_edited_after_resize(difference, reference, outcome):
                 cause = causes.STATISTICS_FOLLOW_SIZE
+                if self._is_adapted:
+                    cause = causes.explain_resize_error(is_adapted=True)
                 self._conclude("different", replace(difference, cause=cause), scenario)
                 self._statistics_follow_size = True
                 continue
@@ -562,6 +576,8 @@ class _ScriptCheck:
         """Return the likely cause. ``restarts`` has the first steps of the new workers up to then."""
         if self._repeat_differs(difference, reference):
             return causes.NOT_REPEATABLE
+        if self._is_adapted:
+            return causes.explain_adapted(after_restart=bool(restarts))
         if self._split_entries is None:
             self._split_entries = comparison.list_split_entries(self._two_workers)
         is_split = (difference.quantity, difference.name) in self._split_entries

@@ -17,10 +17,12 @@ import typer
 
 from shoal._support.config import error_context
 from shoal._support.console import echo
+from shoal.cli.options import AdaptOption, ModuleFlag, check_framework
 from shoal.errors import UsageError
 
 if TYPE_CHECKING:
     from shoal.distributed.control.overrides import RunOverrides
+    from shoal.study.studied_script import ScriptCommand
 
 
 def _check_positive(value: Any) -> Any:
@@ -223,6 +225,8 @@ def advise(
     growing: Annotated[
         bool, typer.Option("--growing", help="For a script, also train and show a growing batch.")
     ] = False,
+    is_module: ModuleFlag = False,
+    adapt: AdaptOption = None,
 ) -> None:
     """Recommend a worker count and learning rate, and quote the time and cost of the command.
 
@@ -247,11 +251,12 @@ def advise(
         "budget": budget,
         "price": price,
     }
-    if study.suffix == ".py" and not study.is_dir():
+    if is_module or (study.suffix == ".py" and not study.is_dir()):
         from shoal.study.advise.script_advice import write_advice
         from shoal.study.advise.script_options import AdviceSettings
         from shoal.study.advise.script_runs import measure_script
         from shoal.study.advise.step_time import parse_link
+        from shoal.study.studied_script import ScriptCommand
 
         study_options = (parameters, recipe, curve, goal, name, trials)
         if any((*study_options, probe, probe_samples, link_workers, compare)):
@@ -260,7 +265,9 @@ def advise(
                 "and --compare are not for scripts. Omit them."
             )
         parse_link(link := link or "10gbe")  # Fail before the training.
-        out = out or Path("advice") / study.stem
+        check_framework(adapt)
+        program = ScriptCommand.parse(study, arguments or (), is_module=is_module, adapt=adapt)
+        out = out or Path("advice") / program.name
         settings = AdviceSettings(
             link=link,
             local_batch=local_batch,
@@ -270,8 +277,7 @@ def advise(
             **limits,
         )
         measured = measure_script(
-            study,
-            arguments or (),
+            program,
             out,
             log=partial(echo, err=True),
             settings=settings,
@@ -284,9 +290,9 @@ def advise(
         document, text = write_advice(measured, out)
         echo(to_json(document) if as_json else text)
         return
-    if any((arguments, out, metric, max_steps, max_workers, growing, time_limit)):
+    if any((arguments, out, metric, max_steps, max_workers, growing, time_limit, adapt)):
         raise UsageError(
-            "--out, --metric, --max-steps, --max-workers, --growing, --time-limit and further "
+            "--out, --metric, --max-steps, --max-workers, --growing, --time-limit, --adapt and further "
             "arguments are for scripts. Omit them."
         )
 
@@ -378,8 +384,8 @@ def advise(
     if script is None:
         command = recipes.prepare_command(study, spec, advice, notes)
     else:
-        words = ["--workers", str(advice.workers), "--advice", str(study), script.path]
-        command = shlex.join(["shoal", "run", *words, *script.arguments])
+        words = ["--workers", str(advice.workers), "--advice", str(study)]
+        command = shlex.join(["shoal", "run", *words, *script.command.words])
         notes.append(recipes.describe_length(script))
     scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
     warnings = [*advice.warnings, *summary.warnings]
@@ -489,7 +495,7 @@ def apply_advice(
 
 
 def advise_script(
-    study: Path, command: list[str], workers: int, given: RunOverrides
+    study: Path, command: ScriptCommand, workers: int, given: RunOverrides
 ) -> RunOverrides:
     """Return a script's overrides under ``shoal run --advice``."""
     from shoal.scaling.measured import ADVICE_FILE
@@ -498,11 +504,13 @@ def advise_script(
 
     spec = open_study(study)[1] if (study / "study.json").exists() else None
     if spec is None or spec.script is None:
-        raise UsageError(
-            f"{study} is not a study of a script. Run `shoal study run {command[0]} --goal ...`, or "
-            f"pass scaling=shoal.scaling.Measured({str(study)!r}) and batch_policy='advised' to "
-            "shoal.init."
-        )
+        advice = f"Run `shoal study run {shlex.join([*command.options, command.path])} --goal ...`"
+        if not command.adapt:
+            advice += (
+                f", or pass scaling=shoal.scaling.Measured({str(study)!r}) and "
+                "batch_policy='advised' to shoal.init"
+            )
+        raise UsageError(f"{study} is not a study of a script. {advice}.")
     if not (study / ADVICE_FILE).exists():
         with redirect_stdout(sys.stderr), error_context(f"shoal advise {study}"):
             advise(study, report=False)

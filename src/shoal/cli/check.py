@@ -13,6 +13,7 @@ import typer
 from shoal._support.console import echo
 from shoal.cli.options import (
     TRAINING_SETTINGS,
+    AdaptOption,
     BatchPolicyOption,
     ModuleFlag,
     ScalingOption,
@@ -20,6 +21,7 @@ from shoal.cli.options import (
 )
 from shoal.cli.run import find_program
 from shoal.distributed.control.overrides import RunOverrides
+from shoal.integrations.adapt import RunCommand
 from shoal.launcher.config import LaunchConfig
 
 if TYPE_CHECKING:
@@ -67,6 +69,7 @@ def check(
     ] = None,
     batch_policy: BatchPolicyOption = None,
     scaling: ScalingOption = None,
+    adapt: AdaptOption = None,
 ) -> None:
     """Run a script's first steps on one worker, on two, through a resume, kills of rank 0 and a join.
 
@@ -76,7 +79,7 @@ def check(
     """
     from shoal.check.script_check import EXIT_CODES, check_script
 
-    overrides = RunOverrides(global_batch=global_batch, scaling=scaling)
+    overrides = RunOverrides(global_batch=global_batch, scaling=scaling, adapt=adapt)
     overrides = add_batch_policy(overrides, batch_policy)
 
     def announce(scenario: str) -> None:
@@ -88,7 +91,7 @@ def check(
             )
         echo(f"  running: {scenario}", err=as_json)
 
-    program = find_program(train_script, arguments, is_module=is_module)
+    program = find_program(train_script, arguments, is_module=is_module, adapt=adapt)
     config = LaunchConfig(
         train_script=program.train_script,
         module=program.module,
@@ -99,6 +102,7 @@ def check(
         replica_size=replica_size or 1,
         is_replica_size_given=replica_size is not None,
         overrides=overrides,
+        user_command=RunCommand(program=program.words),
     )
     report = check_script(config, steps=steps, announce=announce)
     echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))

@@ -959,7 +959,11 @@ def _follow_advice(config: LaunchConfig, study: Path, *, is_joining: bool) -> La
     if config.runner is None:
         if is_joining or (config.resume and config.with_stored_fields().overrides.goal):
             return config  # The run keeps the overrides that it began with.
-        command = [str(config.train_script), *config.arguments]
+        from shoal.study.studied_script import ScriptCommand
+
+        path = config.module or str(config.train_script)
+        adapt = config.with_stored_fields().overrides.adapt
+        command = ScriptCommand(path, config.arguments, config.module is not None, adapt)
         study = fetch_study(study)
         return replace(
             config, overrides=advise_script(study, command, config.start, config.overrides)

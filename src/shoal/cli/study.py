@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import JsonFlag
+from shoal.cli.options import AdaptOption, JsonFlag, ModuleFlag, check_framework
 from shoal.cli.run import check_ray_options
 from shoal.errors import ShoalError, UsageError
 
@@ -202,6 +202,8 @@ def run(
             "--time-limit", metavar="TIME", help="Stop after a time such as 90s, 30m or 2h."
         ),
     ] = None,
+    is_module: ModuleFlag = False,
+    adapt: AdaptOption = None,
 ) -> None:
     """Run a study. Repeat the command to resume after an interruption.
 
@@ -219,6 +221,7 @@ def run(
         from shoal.study.run import Running, run_study
         from shoal.study.scripts.originals import undoing_writes
         from shoal.study.scripts.pilot import CONFIRM_SEEDS, extend_batches, prepare_study
+        from shoal.study.studied_script import ScriptCommand
         from shoal.study.summary import summarize_study
 
         limit = math.inf if time_limit is None else parse_duration(time_limit, "--time-limit")
@@ -231,17 +234,19 @@ def run(
                 )
 
         check_ray_options(ray, ray_resource)
-        if study.suffix == ".py":
+        is_script = is_module or study.suffix == ".py"
+        if is_script:
             if goal is None or full:
                 raise UsageError(
                     "A script needs a goal such as --goal 'loss<2.5', and takes no --full."
                 )
-            directory = out or Path("studies") / study.stem
+            check_framework(adapt)
+            command = ScriptCommand.parse(study, arguments or (), is_module=is_module, adapt=adapt)
+            directory = out or Path("studies") / command.name
             device = device or "auto"  # As the script itself would choose
             cleanup.enter_context(undoing_writes(Path.cwd()))
             spec = prepare_study(
-                study,
-                arguments or (),
+                command,
                 goal,
                 directory,
                 max_steps=max_steps,
@@ -250,9 +255,9 @@ def run(
                 log=partial(echo, err=True),
                 check=check_time,
             )
-        elif arguments or goal or max_steps or trials:
+        elif arguments or goal or max_steps or trials or adapt:
             raise UsageError(
-                "--goal, --max-steps, --trials and further arguments are for scripts. Omit them."
+                "--goal, --max-steps, --trials, --adapt and further arguments are for scripts. Omit them."
             )
         else:
             spec, there = _spec(study, full=full)
@@ -286,7 +291,7 @@ def run(
                 done = start(spec, directory, processes=processes, confirm_seeds=confirm, look=look)
                 summary = summarize_study(done)
                 # A pilot only guesses which batch sizes resolve the curve.
-                wider = extend_batches(spec, summary.analysis) if study.suffix == ".py" else None
+                wider = extend_batches(spec, summary.analysis) if is_script else None
                 if wider is None:
                     break
                 spec = wider

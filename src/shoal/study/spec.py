@@ -88,7 +88,11 @@ class StudySpec:
     @cached_property
     def script(self) -> StudiedScript | None:
         """The script that runs the trials, if the workload is one."""
-        if not (isinstance(self.workload, str) and self.workload.endswith(".py")):
+        if not isinstance(self.workload, str):
+            return None
+        # A function's parameters may have any name.
+        is_module = ":" not in self.workload and self.workload_parameters.get("is_module")
+        if not (is_module or self.workload.endswith(".py")):
             return None
         return StudiedScript.from_parameters(self.workload, self.workload_parameters, self.base)
 

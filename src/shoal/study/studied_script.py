@@ -5,17 +5,78 @@ from __future__ import annotations
 import ast
 import hashlib
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from shoal._support.config import ConfigTable
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.launcher.worker import module_main
 from shoal.scaling.measured import interpolate_lr
 
 _COUNTS = ("max_steps", "local_batch", "micro_batch", "gradient_bytes")
+
+
+@dataclass(frozen=True)
+class ScriptCommand:
+    """What a study or ``shoal advise`` runs. The fields are those of :class:`StudiedScript`."""
+
+    path: str
+    arguments: tuple[str, ...] = ()
+    is_module: bool = False
+    adapt: str | None = None
+    directory: Path = field(default_factory=Path.cwd)
+
+    @classmethod
+    def parse(
+        cls, target: Path, arguments: Sequence[str], *, is_module: bool, adapt: str | None
+    ) -> ScriptCommand:
+        """Take a command line's values, whose paths are relative to the working directory."""
+        path = str(target) if is_module else os.path.relpath(target)
+        return cls(path, tuple(arguments), is_module, adapt)
+
+    @property
+    def name(self) -> str:
+        """The default name of its study or advice."""
+        return self.path if self.is_module else Path(self.path).stem
+
+    @property
+    def options(self) -> list[str]:
+        """Those of a shoal command that stand directly before ``path``."""
+        return [*(["--adapt", self.adapt] if self.adapt else []), *(["-m"] * self.is_module)]
+
+    @property
+    def words(self) -> list[str]:
+        """The end of a ``shoal run`` command."""
+        return [*self.options, self.path, *self.arguments]
+
+    @property
+    def worker_command(self) -> tuple[str, ...]:
+        """The file that a worker runs, and its arguments."""
+        runner = [module_main.__file__] if self.is_module else []
+        return (*runner, self.path, *self.arguments)
+
+    def find_file(self) -> Path:
+        """Return the script's file, or the module's. Raise ``UsageError`` if there is no such module."""
+        if not self.is_module:
+            return self.directory / self.path
+        if (file := module_main.find_module_file(self.path, self.directory)) is None:
+            raise UsageError(
+                f"-m {self.path}: no such module in {self.directory} or among the installed ones. "
+                "Correct its name, or install it. A package needs a __main__.py."
+            )
+        return file
+
+    def has_program_of(self, other: ScriptCommand) -> bool:
+        """Return whether both start the same code in the same way, with whatever arguments."""
+        if self.options != other.options:
+            return False
+        if self.is_module:
+            return self.path == other.path
+        return self.find_file().resolve() == other.find_file().resolve()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +85,8 @@ class StudiedScript:
 
     Attributes:
         directory: The working directory, to which ``path`` and ``files`` are relative.
+        path: The script, or with ``is_module`` the name that ``-m`` takes.
+        adapt: The value of ``--adapt``.
         files: The user's modules that the script imports.
         max_steps: The most steps of a trial.
         samples: The size of the training set, or None for a stream.
@@ -43,6 +106,8 @@ class StudiedScript:
     gradient_bytes: int
     schedule: str | None = None
     lengths: tuple[tuple[int, int], ...] = ()
+    is_module: bool = False
+    adapt: str | None = None
 
     @classmethod
     def from_parameters(
@@ -64,6 +129,8 @@ class StudiedScript:
             arguments=tuple(table.list_of("arguments", str)),
             files=tuple(table.list_of("files", str)),
             samples=table.get("samples", int),
+            is_module=table.get("is_module", bool, False),
+            adapt=RunOverrides(adapt=table.get("adapt", str)).adapt,
             **{key: table.require(key, int) for key in _COUNTS},
         )
 
@@ -76,7 +143,15 @@ class StudiedScript:
             **{key: getattr(self, key) for key in _COUNTS},
             **({"schedule": self.schedule} if self.schedule else {}),
             **({"lengths": {str(b): steps for b, steps in self.lengths}} if self.lengths else {}),
+            **({"is_module": True} if self.is_module else {}),
+            **({"adapt": self.adapt} if self.adapt else {}),
         }
+
+    @property
+    def command(self) -> ScriptCommand:
+        return ScriptCommand(
+            self.path, self.arguments, self.is_module, self.adapt, directory=self.directory
+        )
 
     def count_schedule_steps(self, global_batch: int) -> int:
         """Interpolate ``lengths``. Below them the samples stay the same, and above them the steps."""
@@ -93,16 +168,18 @@ class StudiedScript:
             max_steps=self.max_steps,
             schedule=json.loads(self.schedule) if self.schedule else None,
             schedule_steps=self.count_schedule_steps(global_batch) if self.schedule else None,
+            adapt=self.adapt,
         )
 
     def fingerprint(self) -> str:
-        """Hash the code of the script and its modules, without comments and layout."""
-        return fingerprint_files([self.directory / name for name in (self.path, *self.files)])
+        """Hash ``-m``, ``--adapt``, and the code of the script and its modules without comments and layout."""
+        files = [self.command.find_file(), *(self.directory / name for name in self.files)]
+        return fingerprint_files(files, self.command.options)
 
 
-def fingerprint_files(paths: list[Path]) -> str:
+def fingerprint_files(paths: list[Path], options: Sequence[str] = ()) -> str:
     """Hash the code of Python files, or raise ``UsageError`` if one is missing or invalid."""
-    digest = hashlib.sha256()
+    digest = hashlib.sha256(" ".join(options).encode())
     for path in paths:
         try:
             digest.update(ast.unparse(ast.parse(path.read_bytes(), str(path))).encode())

@@ -21,6 +21,7 @@ from shoal.study.advise.script_runs import measure_script
 from shoal.study.scripts.pilot import inspect_script
 from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
+from shoal.study.studied_script import ScriptCommand
 
 
 def test_recorded_schedule_keeps_the_proportions_of_each_group():
@@ -157,7 +158,7 @@ def descend(kind, steps, factor):
 @pytest.mark.parametrize("kind", LOOPS)
 def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkeypatch):
     Path("train.py").write_text(DATA + LOOPS[kind] + "open('after.txt', 'w').close()")
-    script, facts = inspect_script(server, Path("train.py"), [], None)
+    script, facts = inspect_script(server, ScriptCommand("train.py"), None)
     runs = WholeRuns(server, script, Path("runs.jsonl"), "val/loss")
     own = runs.train_own(32, facts["steps"])
     expected = pytest.approx(descend(kind, 8, 3.0), rel=2e-3)
@@ -179,7 +180,7 @@ def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkey
 @pytest.mark.processes
 def test_constant_rate_is_evaluated_several_times_and_older_journals_open(server):
     Path("train.py").write_text(DATA + LOOPS["by hand, rare evaluation"])
-    script, _ = inspect_script(server, Path("train.py"), [], None)
+    script, _ = inspect_script(server, ScriptCommand("train.py"), None)
     journal = Path("runs.jsonl")
     runs = WholeRuns(server, script, journal, "val/loss", averages=True)
     own = runs.train_own(32, 24)
@@ -225,7 +226,7 @@ fleet.close()
 @pytest.mark.processes
 def test_own_run_equals_a_script_that_changes_modes_and_state_after_an_epoch(server):
     Path("train.py").write_text("import torch; torch.manual_seed(0)" + DATA + ENDS_EPOCHS)
-    script, _ = inspect_script(server, Path("train.py"), [], None)
+    script, _ = inspect_script(server, ScriptCommand("train.py"), None)
     own = WholeRuns(server, script, Path("runs.jsonl"), "val/loss").train_own(8, 24)
     assert own.value == pytest.approx(runpy.run_path("train.py")["final"])
 
@@ -234,7 +235,7 @@ def test_own_run_equals_a_script_that_changes_modes_and_state_after_an_epoch(ser
 def test_own_run_may_stop_early_but_not_change_what_it_trains(server):
     def train_own(code):
         Path("train.py").write_text(DATA + LOOPS["schedule="] + f"    if epoch == 4: {code}")
-        script, _ = inspect_script(server, Path("train.py"), [], None)
+        script, _ = inspect_script(server, ScriptCommand("train.py"), None)
         return WholeRuns(server, script, Path("runs.jsonl"), "val/loss").train_own(32, 24)
 
     assert train_own("fleet.stop()").steps == train_own("fleet.stop(); break").steps == 10
@@ -336,7 +337,7 @@ def test_a_scripts_growing_batch_is_kept_constant_and_its_mean_loss_is_the_goal(
         REGRESSION.replace("schedule=shoal.schedules.cosine(64)", policy).replace("0.03", "0.003")
     )
     measured = measure_script(
-        Path("train.py"), ["evaluate"], Path("out"), log=print, max_trainings=3
+        ScriptCommand("train.py", ("evaluate",)), Path("out"), log=print, max_trainings=3
     )
     own = measured.own
     assert measured.replaces_growth and (own.global_batch, own.samples) == (16, 16 * 128)
@@ -491,7 +492,7 @@ def test_earlier_run_replaces_the_own_training(capsys):
 @pytest.mark.release_check
 def test_script_without_an_evaluation_is_compared_by_its_training_loss():
     Path("train.py").write_text(REGRESSION)
-    measured = measure_script(Path("train.py"), [], Path("out"), log=(lines := []).append)
+    measured = measure_script(ScriptCommand("train.py"), Path("out"), log=(lines := []).append)
     assert measured.metric is None and "reports no val/loss" in lines[1]
     with pytest.raises(UsageError, match="Cannot compare val/error"):
-        measure_script(Path("train.py"), [], Path("out"), log=print, metric="error")
+        measure_script(ScriptCommand("train.py"), Path("out"), log=print, metric="error")

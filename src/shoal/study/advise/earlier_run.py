@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,23 +14,25 @@ from shoal.launcher.outputs.summary import list_reports
 from shoal.report.run import StepColumns, load_run
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.scripts.whole_runs import WholeRun
+from shoal.study.studied_script import ScriptCommand
 
 
-def read_run(
-    directory: Path, path: Path, arguments: Sequence[str]
-) -> tuple[StepColumns, dict[str, float]]:
+def read_run(directory: Path, script: ScriptCommand) -> tuple[StepColumns, dict[str, float]]:
     """Return the steps of a finished run of the script, and the metrics of its last step."""
     run = load_run(directory)
     steps = run.steps
     command: Any = run.config.get("command", [])
     logs = [directory / "events.jsonl", *sorted(directory.glob("logged/*.jsonl"))]
     rows: list[Any] = [row for log in logs if log.exists() for row in read(log)]
+    path, *arguments = script.worker_command
+    digest = hashlib.sha256(script.find_file().read_bytes()).hexdigest()
+    adapted = {row["overrides"].get("adapt") for row in rows if "overrides" in row}
     faults = {
         "has another script or other arguments": len(command) < 2
-        or (Path(command[1]).name, command[2:]) != (path.name, list(arguments)),
+        or (Path(command[1]).name, command[2:]) != (Path(path).name, arguments),
+        "differs in --adapt": bool(adapted - {script.adapt}),
         "had another version of the script": any(
-            row.get("script_sha256") not in (None, hashlib.sha256(path.read_bytes()).hexdigest())
-            for row in rows
+            row.get("script_sha256") not in (None, digest) for row in rows
         ),
         "has not finished": not any(row.get("kind") == "finish" for row in rows),
         "has no constant global batch": len(set(steps.global_batch)) != 1,

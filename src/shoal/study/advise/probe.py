@@ -22,6 +22,7 @@ from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.fleet.init import init
 from shoal.fleet.optim.optimizer import ManagedOptimizer
 from shoal.fleet.state.weights import load_model_state
+from shoal.launcher.worker import module_main
 from shoal.recipes.config import WORKER_SCRIPT, Recipe, parse_command
 from shoal.recipes.training import create_optimizer, open_workload, select_data, train_batches
 from shoal.report.tables import Column, Table
@@ -31,6 +32,7 @@ from shoal.study.advise.steps import InconclusiveStudyError
 from shoal.study.rate_search import search_rate
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.process import BranchStart, TrialRequest, TrialServer
+from shoal.study.studied_script import ScriptCommand
 from shoal.workloads.workload import Workload
 
 _MIN_STEPS = 4
@@ -406,20 +408,22 @@ def open_branches(
     weights: it runs the script's loop at a learning rate of 0, on the same samples for all branches.
     A loss is the mean over ``loss_steps`` steps of ``local_batch`` samples.
     """
-    if not Path(command[0]).is_file():
-        raise UsageError(
-            f"Cannot find {command[0]}. Probe from the directory where the run started."
-        )
+    # The run may have had another installation of shoal.
+    is_module = Path(command[0]).parts[-2:] == Path(module_main.__file__).parts[-2:]
+    path, *arguments = command[1:] if is_module else command
+    adapt = start.get("overrides", {}).get("adapt")
+    script = ScriptCommand(path, tuple(arguments), is_module, adapt)
+    if not script.find_file().is_file():
+        raise UsageError(f"Cannot find {path}. Probe from the directory where the run started.")
     # The run's start seed repeats what the script draws before training, such as a data split.
     request = TrialRequest(
-        directory=Path.cwd(),
-        command=tuple(command),
+        command=script,
         start_seed=start.get("start_seed", 0),
         overrides=RunOverrides(),
     )
     with (
         TemporaryDirectory(prefix="shoal-probe-") as scratch,
-        undoing_writes(request.directory),
+        undoing_writes(script.directory),
         closing(TrialServer({"PYTHONHASHSEED": str(start.get("hash_seed", 0))})) as server,
     ):
         checkpoint = Path(scratch, "state.pt")

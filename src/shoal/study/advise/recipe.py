@@ -23,7 +23,7 @@ from shoal.study.advise.advice import Advice
 from shoal.study.advise.steps import StepsPredictor
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import format_toml, format_toml_value
-from shoal.study.studied_script import StudiedScript
+from shoal.study.studied_script import ScriptCommand, StudiedScript
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import TABLE_GOAL
 from shoal.workloads.load import REGISTRY
@@ -237,17 +237,22 @@ def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) ->
 
 
 def follow_advice(
-    study: Path, spec: StudySpec, command: Sequence[str], workers: int, given: RunOverrides
+    study: Path, spec: StudySpec, command: ScriptCommand, workers: int, given: RunOverrides
 ) -> RunOverrides:
     """Return the overrides with which a script trains as its study did. Those ``given`` win."""
     script = spec.script
     assert script is not None
-    if Path(command[0]).resolve() != (script.directory / script.path).resolve():
-        raise UsageError(f"{study} is a study of {script.path}. Run a study of {command[0]}.")
-    if script.fingerprint() != spec.fingerprint or tuple(command[1:]) != script.arguments:
+    if not script.command.has_program_of(command):
+        studied, given_program = (
+            " ".join([*each.options, each.path]) for each in (script.command, command)
+        )
+        raise UsageError(
+            f"{study} is a study of {studied}. Run that, or a study of {given_program}."
+        )
+    if script.fingerprint() != spec.fingerprint or command.arguments != script.arguments:
         _log.warning(
             "The script or its arguments differ from the study's (%s), so the advice may not hold.",
-            " ".join([script.path, *script.arguments]),
+            " ".join(script.command.words),
         )
     if given.batch_policy is not None:
         raise UsageError(

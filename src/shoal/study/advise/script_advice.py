@@ -91,7 +91,7 @@ def _write_command(measured: ScriptMeasurement, option: ScriptOption, directory:
         words += ["--batch-growth", growing_batch.format_shares(option)]
     words += ["--max-steps", option.max_steps, "--lr-factor", _get_command_rate(option)]
     words += ["--schedule", _keep_schedule(directory, schedule.to_dict())]
-    return shlex.join(["shoal", "run", *map(str, words), script.path, *script.arguments])
+    return shlex.join(["shoal", "run", *map(str, words), *script.command.words])
 
 
 def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
@@ -171,6 +171,7 @@ def write_answer(table: OptionTable, *, replaces_growth: bool = False) -> list[s
 
 def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
     estimate = measured.table.estimate
+    source = measured.script.command.find_file().read_bytes()
     limited = " and ".join(map(str, estimate.limited_searches))
     ended = " and ".join(
         str(b) for b in estimate.open_searches if b not in estimate.limited_searches
@@ -187,8 +188,7 @@ def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[st
             estimate.tuned_share < short_runs.SHORT
         ),
         "The script seems to have several training loops. Only the first was measured, and the "
-        "command trains only that.": len(_LOOP.findall(Path(measured.script.path).read_bytes()))
-        > 1,
+        "command trains only that.": len(_LOOP.findall(source)) > 1,
         "A training loss is noisy and does not show overfitting. Validate inside the loop, and pass "
         "that loss as --metric.": measured.metric is None,
     }

@@ -33,7 +33,7 @@ from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
 from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRun, WholeRuns
-from shoal.study.studied_script import StudiedScript
+from shoal.study.studied_script import ScriptCommand, StudiedScript
 
 _FEWEST_STEPS = 64
 _PROGRESS_SECONDS = 30
@@ -84,8 +84,7 @@ class _MissingValueError(Exception):
 
 
 def measure_script(
-    path: Path,
-    arguments: Sequence[str],
+    command: ScriptCommand,
     directory: Path,
     *,
     log: Callable[[str], object],
@@ -109,7 +108,7 @@ def measure_script(
         ResumableStop: The time limit was reached, or ``max_trainings`` allows no table.
     """
     settings = settings or AdviceSettings()
-    earlier, values = read_run(find_run(run), path, arguments) if run else (None, {})
+    earlier, values = read_run(find_run(run), command) if run else (None, {})
     own_cost = 0 if earlier else 1
     least = own_cost + short_runs.SMALLEST_LIMIT
     if max_trainings is not None and max_trainings < least:
@@ -120,11 +119,11 @@ def measure_script(
     name = name_metric(metric or "loss", "evaluate")
     clock = _Clock(max_seconds, log)
     with undoing_writes(Path.cwd()), closing(TrialServer()) as server:
-        script, facts = inspect_script(server, path, arguments, max_steps)
+        script, facts = inspect_script(server, command, max_steps)
         first_samples = facts["global_batch"]
         if final_batch := facts["grows_to"]:
             log(f"The batch of {script.path} grows to {final_batch}. The advice keeps it constant.")
-            script, facts = inspect_script(server, path, arguments, max_steps, final_batch)
+            script, facts = inspect_script(server, command, max_steps, final_batch)
             first_samples += final_batch
         batch = int(earlier.global_batch[0]) if earlier else facts["global_batch"]
         steps = len(earlier) if earlier else max_steps or facts["steps"]

@@ -75,10 +75,7 @@ def time_script(script: StudiedScript, local_batch: int) -> float:
     overrides = RunOverrides(
         global_batch=local_batch, lr_factor=1e-3, max_steps=script.max_steps, is_trial=True
     )
-    command = (script.path, *script.arguments)
-    request = TrialRequest(
-        directory=script.directory, command=command, start_seed=0, overrides=overrides
-    )
+    request = TrialRequest(command=script.command, start_seed=0, overrides=overrides)
     with (
         undoing_writes(script.directory),
         closing(TrialServer()) as server,

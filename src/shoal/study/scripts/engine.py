@@ -50,8 +50,7 @@ class ScriptTrial:
 
         overrides = script.build_overrides(global_batch, lr_factor)
         self._request = TrialRequest(
-            directory=script.directory,
-            command=(script.path, *script.arguments),
+            command=script.command,
             start_seed=seed,
             overrides=replace(overrides, seed=seed, is_trial=True),
             metric=goal.metric,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -28,7 +27,7 @@ from shoal.study.scripts.process import TrialRequest, TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
-from shoal.study.studied_script import StudiedScript, fingerprint_files
+from shoal.study.studied_script import ScriptCommand, StudiedScript, fingerprint_files
 from shoal.trials.curve_spec import SCRIPT, CurveSpec
 from shoal.trials.records import Budget, Goal
 from shoal.trials.space import Log, Space
@@ -61,16 +60,15 @@ def list_goals(text: str) -> list[Goal]:
 
 def inspect_script(
     server: TrialServer,
-    path: Path,
-    arguments: Sequence[str],
+    command: ScriptCommand,
     max_steps: int | None,
     global_batch: int | None = None,
 ) -> tuple[StudiedScript, Mapping[str, Any]]:
     """Run a script's first step on one worker, and return its description and that step's facts."""
-    fingerprint_files([path])
+    path = command.path
+    fingerprint_files([command.find_file()])
     request = TrialRequest(
-        directory=Path.cwd(),
-        command=(os.path.relpath(path), *arguments),
+        command=command,
         start_seed=0,
         overrides=RunOverrides(global_batch=global_batch, is_trial=True),
     )
@@ -81,9 +79,11 @@ def inspect_script(
     if not (max_steps or facts["steps"]):
         raise UsageError(f"The length of {path} is not known in advance. Pass --max-steps.")
     script = StudiedScript(
-        directory=request.directory,
-        path=request.command[0],
-        arguments=tuple(arguments),
+        directory=command.directory,
+        path=path,
+        arguments=command.arguments,
+        is_module=command.is_module,
+        adapt=command.adapt,
         files=tuple(facts["files"]),
         max_steps=max_steps or _LENGTH_FACTOR * facts["steps"],
         **{key: facts[key] for key in ("samples", "local_batch", "micro_batch", "gradient_bytes")},
@@ -180,10 +180,12 @@ class Pilot:
         if result["values"] and result["steps"] is None and length and length < limit:
             result = self._train(goal, batch, 1.0, limit, limit)
         if not result["values"]:
+            remedy = "call fleet.evaluate or fleet.log inside the training loop"
+            if script.adapt:
+                remedy = "turn on the trainer's evaluation"
             raise UsageError(
                 f"{script.path} did not report {goal.metric} in {result['end']:,} steps. It reported "
-                f"{', '.join(result['reported']) or 'no metric'}. Use one of those in --goal, or call "
-                "fleet.evaluate or fleet.log inside the training loop."
+                f"{', '.join(result['reported']) or 'no metric'}. Use one of those in --goal, or {remedy}."
             )
         if result["steps"] is None:
             best = (max if goal.larger_is_better else min)(result["values"])
@@ -299,7 +301,7 @@ def _build_spec(
         if low <= batch <= high
     }
     return StudySpec(
-        name=Path(script.path).stem,
+        name=script.command.name,
         workload=script.path,
         workload_parameters=script.to_parameters(),
         base=script.directory,
@@ -344,8 +346,7 @@ CONFIRM_SEEDS = 5
 
 
 def prepare_study(
-    path: Path,
-    arguments: Sequence[str],
+    command: ScriptCommand,
     goal: str,
     directory: Path,
     *,
@@ -366,8 +367,8 @@ def prepare_study(
         script = spec.script
         if (
             script is None
-            or (script.directory / script.path).resolve() != path.resolve()
-            or script.arguments != tuple(arguments)
+            or not script.command.has_program_of(command)
+            or script.arguments != command.arguments
             or spec.goals[0] not in goals
             or max_steps not in (None, script.max_steps)
         ):
@@ -377,7 +378,7 @@ def prepare_study(
             )
         return _set_trials(spec, trials)
     with closing(start_server(torch.device(device))) as server:
-        script, facts = inspect_script(server, path, arguments, max_steps)
+        script, facts = inspect_script(server, command, max_steps)
         pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)
         pilot.record_schedule(goals[0], facts["global_batch"], facts["steps"])
         return _set_trials(pilot.design(goals, facts["global_batch"]), trials)

@@ -13,18 +13,21 @@ import os
 import sys
 import tempfile
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.integrations.adapt import ADAPT_VARIABLE, COMMAND_VARIABLE, RunCommand, build_variables
 from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.scaling.recorded import Settings
+from shoal.study.studied_script import ScriptCommand
 
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
 _RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
+_RUN_VARIABLES += (ADAPT_VARIABLE, COMMAND_VARIABLE)
 _LOG_LINES = 12
 
 
@@ -64,8 +67,7 @@ class TrialRequest:
         waiting_batch: The global batch of the steps that a command's ``patience`` allows.
     """
 
-    directory: Path
-    command: tuple[str, ...]
+    command: ScriptCommand
     start_seed: int
     overrides: RunOverrides
     metric: str | None = None
@@ -105,6 +107,7 @@ class TrialReport:
         settings: The optimizer's in the recorded steps, which count from 0.
         trained_bytes: The size of the parameters that are not frozen.
         has_ended: Whether the script's loop is over.
+        refusal: Why ``--adapt`` cannot train the script, if it cannot.
     """
 
     loss: float
@@ -120,6 +123,7 @@ class TrialReport:
     settings: Mapping[int, Settings] = field(default_factory=dict[int, Settings])
     trained_bytes: int = 0
     has_ended: bool = False
+    refusal: str = ""
 
 
 def _without_run(variables: Mapping[str, str]) -> dict[str, str]:
@@ -141,12 +145,17 @@ class TrialServer:
 
     def start(self, request: TrialRequest) -> TrialProcess:
         """Fork a trial, whose standard input is its connection."""
+        command = request.command
         if not self._imports.tell():
-            self._tell_server(os.path.abspath(request.directory / request.command[0]))
+            self._tell_server([os.path.abspath(command.directory), command.path, command.is_module])
+        program = replace(command, adapt=None).words
+        environment = self._environment | build_variables(
+            command.adapt, RunCommand(program=program)
+        )
         connection, theirs = Pipe()
         log = tempfile.TemporaryFile()  # noqa: SIM115  (the trial closes it)
         with theirs:
-            process = ChildProcess(self._command, self._environment, theirs.fileno(), log.fileno())
+            process = ChildProcess(self._command, environment, theirs.fileno(), log.fileno())
             self._server.start(process)
         self._processes.add(process)
         process.try_start(wait=True)
@@ -207,6 +216,8 @@ class TrialProcess:
             report: TrialReport = self.connection.recv()
         except (EOFError, ConnectionError):
             raise UsageError(self._explain_end(step)) from None
+        if report.refusal:
+            raise UsageError(report.refusal)
         self.step = step
         if report.facts:
             self.facts = report.facts
@@ -220,16 +231,15 @@ class TrialProcess:
         *earlier, last = output.splitlines()[-_LOG_LINES:]
         request = self.request
         batch = request.overrides.global_batch
-        advice = (
-            "It must train in fleet.epochs, fleet.steps or an adapter until shoal ends its loop."
-        )
+        loop = "its trainer" if request.command.adapt else "fleet.epochs, fleet.steps or an adapter"
+        advice = f"It must train in {loop} until shoal ends its loop."
         if request.metric and request.overrides.max_steps and not request.record_every:
             advice += (
                 f" That can take {request.overrides.max_steps:,} steps. If a limit or a schedule of the "
                 "script ends earlier, extend it, or give a study a smaller --max-steps."
             )
         summary = (
-            f"{request.command[0]} ended before step {step:,} of a trial"
+            f"{request.command.path} ended before step {step:,} of a trial"
             f"{f' at global batch {batch}' if batch else ''}: {last.rstrip('.')}. {advice}"
         )
         return "\n".join(["A trial's last output:", *earlier, summary] if earlier else [summary])

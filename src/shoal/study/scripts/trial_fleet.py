@@ -415,7 +415,7 @@ class TrialFleet(Fleet):
             steps := source.limit_steps or -(-(source.length or 0) // batch)
         ):
             lengths.append(session.length.max_epochs * steps)
-        libraries, files = _list_modules(self._request.directory)
+        libraries, files = _list_modules(self._request.command.directory)
         parameters = [p for p in self._model.parameters() if p.requires_grad]
         return {
             "global_batch": batch,

@@ -10,6 +10,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,8 +20,10 @@ from shoal._support.processes import die_with_parent, release_descriptors
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError, UsageError
+from shoal.integrations import adapt
 from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.server import serve
+from shoal.launcher.worker.adapt_guard import require_adapter
 from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.worker_main import (
     after_import,
@@ -63,9 +66,15 @@ class _TrialImports:
             yield from read(line)
 
     def _read_script(self, line: str) -> Iterator[str]:
-        script = json.loads(line)
-        sys.path[0] = os.path.dirname(script)  # Its own modules may have the names of libraries.
-        yield from LeadingImports().read_script(script)
+        directory, path, is_module = json.loads(line)
+        # The script's own modules may have the names of libraries.
+        if is_module:
+            sys.path[0] = directory
+            yield from LeadingImports().read_module(f"{path}.__main__")
+        else:
+            script = os.path.abspath(os.path.join(directory, path))
+            sys.path[0] = os.path.dirname(script)
+            yield from LeadingImports().read_script(script)
 
     def _read_libraries(self, line: str) -> Iterator[str]:
         environment, libraries = json.loads(line)
@@ -139,10 +148,13 @@ def _record_files(request: TrialRequest) -> None:
 
 
 def _run_trial(request: TrialRequest, channel: Connection) -> None:
-    os.chdir(request.directory)
-    os.environ[OVERRIDES_VARIABLE] = json.dumps(request.overrides.to_dict())
-    sys.argv = list(request.command)
-    sys.path[0] = os.path.dirname(os.path.abspath(request.command[0]))
+    command = request.command
+    os.chdir(command.directory)
+    overrides = replace(request.overrides, adapt=command.adapt)
+    os.environ[OVERRIDES_VARIABLE] = json.dumps(overrides.to_dict())
+    sys.argv = list(command.worker_command)
+    script = sys.argv[0]
+    sys.path[0] = os.getcwd() if command.is_module else os.path.dirname(os.path.abspath(script))
     sys.dont_write_bytecode = True
     environment = dict(os.environ)
 
@@ -156,11 +168,16 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
     _record_files(request)
     seed_generators(request.start_seed)
     try:
-        run_as_main(request.command[0])
+        with require_adapter():
+            run_as_main(script)
     except DivergedError:
         channel.send(TrialReport(loss=math.nan))
         return
     except (ShoalError, SystemExit) as error:
+        # Its advice may end in a command, which has to stay whole.
+        if command.adapt and isinstance(error, UsageError) and _find_training_fleet() is None:
+            channel.send(TrialReport(loss=math.nan, refusal=str(error)))
+            return
         print(error, file=sys.stderr)
     except BaseException:
         traceback.print_exc()
@@ -173,6 +190,7 @@ def main() -> None:
     die_with_parent()
     # An unseeded generator would keep NumPy from being preloaded. Each trial seeds it again.
     after_import("numpy.random", lambda module: module.seed(0))
+    adapt.watch_imports()
     serve(_TrialImports(Path(sys.argv[1])))
     try:
         channel = Connection(os.dup(0))

@@ -169,8 +169,7 @@ class WholeRuns:
         script = self.script
         patience = own.patience_steps if own else 0
         request = TrialRequest(
-            directory=script.directory,
-            command=(script.path, *script.arguments),
+            command=script.command,
             start_seed=overrides.seed or 0,
             overrides=overrides,
             metric=self.metric if own is None or patience else None,
