@@ -674,11 +674,13 @@ class Accelerator(FleetAccelerator):
 
     # Other workers
 
-    def gather_values(self, value: Any, call: str = "gather()") -> list[Any]:
+    def gather_values(
+        self, value: Any, call: str = "gather()", *, is_per_sample: bool = False
+    ) -> list[Any]:
         self._stop_after_break()
         if self._rounds is not None:
             return self._rounds.gather(value, drop_repeats=False)
-        return super().gather_values(value, call)
+        return super().gather_values(value, call, is_per_sample=is_per_sample)
 
     def wait_for_everyone(self) -> None:
         if self._has_left_epochs and is_sharded_run():  # A save of the final model usually follows.
