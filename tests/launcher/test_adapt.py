@@ -408,6 +408,7 @@ def test_only_a_trainer_that_the_option_accepts_is_adaptable():
     for strategy, is_adaptable in [
         (strategies.DDPStrategy(), True),
         (strategies.DDPStrategy(ddp_comm_hook=print), False),
+        (strategies.DDPStrategy(model_averaging_period=2), False),
         (strategies.FSDPStrategy(), False),
     ]:
         running = RunningTrainer("lightning", SimpleNamespace(strategy=strategy))

@@ -14,6 +14,7 @@ TRAINER_MODULES = {
 }
 """The modules that define a ``Trainer``, each with its value of ``--adapt``."""
 
+_DDP_HOOKS = ("_ddp_comm_hook", "_ddp_comm_wrapper", "_model_averaging_period")
 _REFUSED_ARGUMENTS = (
     "auto_find_batch_size",
     "enable_jit_checkpoint",
@@ -47,7 +48,9 @@ def find_running_trainer() -> RunningTrainer | None:
 def _has_plain_strategy(trainer: Any) -> bool:
     strategy = trainer.strategy
     is_plain = type(strategy).__name__ in ("DDPStrategy", "SingleDeviceStrategy")
-    return is_plain and getattr(strategy, "_ddp_comm_hook", None) is None
+    has_hook = any(getattr(strategy, name, None) for name in _DDP_HOOKS)
+    has_own_precision = getattr(strategy, "_ddp_kwargs", {}).get("mixed_precision")
+    return is_plain and not (has_hook or has_own_precision)
 
 
 def _has_plain_loop(trainer: Any) -> bool:
