@@ -79,7 +79,7 @@ def test_resumes_at_other_sizes_have_the_result_of_ddp(run, tmp_path, case):
 
 def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_path):
     (tmp_path / "shoal").mkdir()
-    (tmp_path / "shoal/kill").touch()
+    (tmp_path / "shoal/kill").write_text("3")
     options = ["--run-dir", "run", "--workers", "2:2"]
     output = run(
         "shoal", *options, "--adapt", "transformers", SCRIPT, "dated", stop=7, exit_code=75
@@ -91,12 +91,22 @@ def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_
     assert len(list(tmp_path.glob("shoal/out/*"))) == 5
 
 
+def test_the_end_runs_again_if_rank_zero_was_not_replaced_in_time(run, tmp_path):
+    (tmp_path / "shoal").mkdir()
+    (tmp_path / "shoal/kill").write_text("11")
+    output = run("shoal", *ADAPT, SCRIPT, "stored_rank")
+    assert output.count("Running the script's end again") == 1
+    assert (tmp_path / "shoal/saved-by-rank-0").read_text() == "13"
+    first, repeated = (tmp_path / "shoal/results.jsonl").read_text().splitlines()
+    assert first == repeated
+
+
 def test_a_refusal_gives_a_command_in_restart_mode_that_works(run, tmp_path):
     output = run("shoal", *ADAPT, SCRIPT, "regrouping", exit_code=2)
     assert "RegroupingTrainer, which regroups its batches" in output
     assert not list(tmp_path.glob("shoal/out/checkpoint-*"))
     command = next(line for line in output.splitlines() if "--resume-args" in line)
-    (tmp_path / "shoal/kill").touch()
+    (tmp_path / "shoal/kill").write_text("3")
     words = shlex.split(command[command.index("shoal run") :])[2:]
     assert "out/checkpoint-2" in run("shoal", *words)
     assert len(read_result(tmp_path / "shoal")[0]) == 13

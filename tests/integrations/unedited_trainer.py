@@ -64,7 +64,8 @@ class RegroupingTrainer(Trainer):
 
 class Kill(TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
-        if state.global_step == 3 and args.process_index == 0 and os.path.exists("kill"):
+        is_due = os.path.exists("kill") and state.global_step == int(Path("kill").read_text())
+        if is_due and args.process_index == 0:
             os.remove("kill")
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -86,6 +87,11 @@ def make_data():
 
 def main(case, *options):
     plan_stop()
+    first_rank = int(os.environ["RANK"])
+    while (
+        case == "stored_rank" and os.path.exists("trained") and not os.path.exists("results.jsonl")
+    ):
+        time.sleep(0.05)  # The replacement is too late.
     args = TrainingArguments(
         f"out/{time.time_ns()}" if case == "dated" else "out",
         use_cpu=True,
@@ -111,7 +117,11 @@ def main(case, *options):
     config = LlamaConfig(vocab_size=16, num_attention_heads=1, initializer_range=0.3, **sizes)
     kind = {"own_loader": OwnLoaderTrainer, "regrouping": RegroupingTrainer}.get(case, Trainer)
     trainer = kind(LlamaForCausalLM(config), args, train_dataset=make_data(), callbacks=[Kill])
+    dist.barrier()
+    Path("trained").touch()
     trainer.train(resume_from_checkpoint=options[1] if options else None)
+    if first_rank == 0:
+        Path("saved-by-rank-0").write_text(str(trainer.state.global_step))
     if PartialState().is_main_process:
         losses = [row["loss"] for row in trainer.state.log_history if "loss" in row]
         weights = torch.nn.utils.parameters_to_vector(trainer.model.parameters())

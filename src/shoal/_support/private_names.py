@@ -234,6 +234,7 @@ ACCELERATE = PrivateNames(
     {
         "accelerator:": "AcceleratedOptimizer AcceleratedScheduler",
         "data_loader:": "broadcast broadcast_object_list synchronize_rng_states",
+        "state:PartialState": "_shared_state",
         "utils:": "gather gather_object pad_across_processes reduce synchronize_rng_state",
     },
 )
@@ -288,6 +289,7 @@ UNCHECKED = {
     "_hparams_initial _inductor _initial_num_input_tokens_seen _io _memory_tracker _metric_attributes "
     "_ops _param_requires_grad_state _pytest _signature_columns _trainer",
     "Without it, only an import in another thread is taken as finished.": "_initializing",
+    "Older versions of transformers lack it, and then need no substitute.": "_initial_global_step",
     "It is a convention of samplers, and of no one library.": "_epoch",
 }
 """The other names, by the reason why they need no check."""

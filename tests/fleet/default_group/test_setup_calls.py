@@ -48,6 +48,8 @@ class Run:
             return {"parts": self.exchange.gather(**body, seconds=0.01)}
         if route == "setup_notes":
             return {"notes": self.exchange.list_notes(**body)}
+        if route == "setup_ended":
+            return {"has_ended": self.exchange.has_ended}
         if route == "setup_position":
             return dict(
                 zip(("rank", "size"), self.exchange.position(self.thread.name), strict=True)
@@ -160,16 +162,13 @@ def branch(peers, is_cached=False, has_extra=False):
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_call_in_place_of_a_skipped_one_does_not_get_its_result(start_run, size):
+def test_a_later_worker_may_make_the_same_collective_in_another_branch(start_run, size):
     run = start_run(size)
-    run.start(branch)
+    first, *_ = run.start(branch)
     if size == 1:  # The records last while any worker lives.
         run.exchange.position(run.add())
         run.past_setup.update(run.names)
-    error = run.replace("w0", partial(branch, is_cached=True))
-    assert "called gather() where the workers that the run started with did not" in error
-    assert f"This worker is at {__file__}" in error
-    assert run.replace(run.names[-1], branch).startswith("fill0")
+    assert run.replace("w0", partial(branch, is_cached=True)) == first
 
 
 def test_an_additional_call_is_refused(start_run):

@@ -195,8 +195,9 @@ class SetupCalls:
     def _is_reached_otherwise(self, number: int, call: Call) -> bool:
         """Whether the next record has this call, although the script has taken another branch to it.
 
-        A script that finds a checkpoint may call ``fit`` from another line. But one shared line can be a
-        helper for all collectives, so the payload must then be the same too.
+        A script that finds a checkpoint may make the same collective on another line. Once the records
+        are complete and none has that place, the order decides, as under torch. Until then the call may
+        be one that the others have yet to make, so the stacks or the payloads must show otherwise.
         """
         others = self._records[number].list_like(call)
         # No worker has taken the branches of an additional worker if the run started with only rank 0.
@@ -204,6 +205,8 @@ class SetupCalls:
             return bool(others)
         if any(call.has_place_of(c) for record in self._records for c in record.calls.values()):
             return False  # It is an earlier call, made once more.
+        if self._client.has_ended():
+            return True
         shared = max(map(call.count_shared_frames, others))
         return shared > 1 or (shared == 1 and self._has_sent_same(number, call))
 

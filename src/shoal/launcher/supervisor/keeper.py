@@ -148,6 +148,8 @@ class FleetKeeper:
         self.restarts = RestartCoordinator(config, registry, modes, outputs, self.exits, workers)
         self.script = ScriptChangeWatcher(config.train_script)
         self.has_logged_finish = False
+        self._has_finished_without_rank_zero = False
+        self._has_repeated_ending = False
         self._player = EventScriptPlayer(config.events, registry, workers, address, outputs)
         self._watchdog = HangWatchdog(config.hang_seconds)
         self._modes = modes
@@ -279,6 +281,8 @@ class FleetKeeper:
             self.exits.on_event(name, row)
             if kind == "finish":
                 self.has_logged_finish = True
+                # The writer is the one that started as rank 0, if that worker is present.
+                self._has_finished_without_rank_zero = member is not None and member.start_rank != 0
                 self.registry.finish(name, holders if isinstance(holders, list) else ())
             if kind == "stop_step" and not self.registry.state.stopping:
                 self.stop()
@@ -379,6 +383,28 @@ class FleetKeeper:
                 self.registry.grow(1)
                 text = f"Restarting {local[-1]} as rank 0, because the script has stored its rank."
                 self.outputs.note(text)
+
+    def repeat_ending_if_needed(self) -> None:
+        """Under ``--adapt``, run the script's end again if no worker that started as rank 0 has run it.
+
+        A tool may save its model only under a rank that it has stored at its start. The new workers load
+        the final checkpoint and train nothing, as on a resume.
+        """
+        registry, config = self.registry, self.config
+        is_needed = self._has_finished_without_rank_zero and not self._has_repeated_ending
+        if not (is_needed and config.overrides.adapt and config.groups is None):
+            return
+        has_succeeded = not registry.state.stopping and self.shutdown.exit_code is None
+        if registry.state.finished and has_succeeded and not registry.alive():
+            self._has_repeated_ending = True
+            self.has_logged_finish = False
+            registry.reopen()
+            registry.target_local = min(config.start, max(config.minimum, config.replica_size))
+            self.exits.on_next_fleet()
+            self.outputs.note(
+                "Training has ended before rank 0 was replaced. Running the script's end again, "
+                "because it may save its results only on that rank."
+            )
 
     def update_quorums(self) -> None:
         """Stop waiting for stopped children, which send SIGCHLD, and for silent machines."""
