@@ -59,7 +59,9 @@ def train_with_lightning(model, data, directory):
     from shoal.integrations.lightning import ShoalStrategy
 
     options = {"logger": False, "enable_checkpointing": False, "enable_model_summary": False}
-    trainer = L.Trainer(strategy=ShoalStrategy(), max_epochs=1, **options)
+    trainer = L.Trainer(
+        strategy=ShoalStrategy(), max_epochs=1, use_distributed_sampler=False, **options
+    )
     trainer.fit(model, DataLoader(data, LOCAL_BATCH))
 
 

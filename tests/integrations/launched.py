@@ -16,7 +16,7 @@ import torch
 import torchmetrics
 import transformers
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 import shoal
 from shoal.integrations.accelerate import Accelerator
@@ -215,8 +215,7 @@ def lightning_collective(kind):
         strategy = ShoalStrategy(split_validation=kind == "split")
     quiet = {"logger": False, "enable_checkpointing": False, "num_sanity_val_steps": 0}
     trainer, module = L.Trainer(max_epochs=2, strategy=strategy, devices=2, **quiet), Normalized()
-    in_order = DistributedSampler(DATA, shuffle=False) if kind == "ddp" else None
-    trainer.fit(module, DataLoader(DATA, 4, sampler=in_order), DataLoader(DATA, 4))
+    trainer.fit(module, DataLoader(DATA, 4), DataLoader(DATA, 4))
     trainer.validate(module, DataLoader(DATA, 4))
     return module.weight.tolist(), module.counts
 

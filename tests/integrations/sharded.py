@@ -141,6 +141,7 @@ def run_lightning():
         max_epochs=3,
         accumulate_grad_batches=count_accumulated(),
         gradient_clip_val=0.2,
+        use_distributed_sampler=False,  # It would shuffle, unlike the reference.
         logger=False,
         enable_progress_bar=False,
         callbacks=L.callbacks.ModelCheckpoint("out", "{epoch}", monitor="val", save_top_k=3),

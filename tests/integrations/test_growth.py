@@ -57,6 +57,7 @@ def fit_lightning(
     module = Module()
     trainer = lightning.Trainer(
         strategy=ShoalStrategy(world=world, sync=sync),
+        use_distributed_sampler=False,  # It would shuffle, unlike the reference.
         max_epochs=epochs if max_steps else 3,
         max_steps=max_steps or -1,
         default_root_dir=directory,

@@ -175,6 +175,10 @@ def fit(
     return trainer
 
 
+# With several starting workers, a loader is otherwise shuffled as under DDP.
+fit_in_order = partial(fit, use_distributed_sampler=False)
+
+
 def outcome(trainer):
     return {
         "weight": trainer.lightning_module.weight,
@@ -580,7 +584,7 @@ def test_loaders_that_the_script_shards_cover_all_of_the_data(monkeypatch, caplo
         val_dataloader = train_dataloader
 
     def train(strategy):
-        trainer = fit(strategy, module=Scheduled, datamodule=Sharding(), patience=0)
+        trainer = fit_in_order(strategy, module=Scheduled, datamodule=Sharding(), patience=0)
         return outcome(trainer), trainer.validate(trainer.model, Sharding(), verbose=False)
 
     expected = train("auto")
@@ -742,7 +746,9 @@ def test_all_workers_validate_and_stop_inside_an_accumulation(script):
 
 
 def test_two_workers_validate_inside_an_accumulation_as_under_ddp(monkeypatch):
-    train = partial(fit, module=Scheduled, data=TensorDataset(*DATA[:32]), val_check_interval=3)
+    train = partial(
+        fit_in_order, module=Scheduled, data=TensorDataset(*DATA[:32]), val_check_interval=3
+    )
     expected = outcome(train(batch_size=8))
     support.plan_for(2, monkeypatch)
     for trainer in survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
@@ -752,7 +758,7 @@ def test_two_workers_validate_inside_an_accumulation_as_under_ddp(monkeypatch):
 @pytest.mark.parametrize(("samples", "fraction"), [(28, 0.5), (28, 1.0), (32, 0.4)])
 def test_a_fraction_of_an_epoch_is_rounded_as_under_ddp(samples, fraction, monkeypatch):
     data = TensorDataset(*DATA[:samples])
-    train = partial(fit, data=data, val_check_interval=fraction, accumulate_grad_batches=1)
+    train = partial(fit_in_order, data=data, val_check_interval=fraction, accumulate_grad_batches=1)
     expected = outcome(train(batch_size=8))["history"]
     support.plan_for(2, monkeypatch)
     for trainer in survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
@@ -771,6 +777,31 @@ def test_a_checkpoint_from_inside_an_accumulation_resumes():
         assert_close(resumed[key], expected[key])
 
 
+class Ordered(Scheduled):
+    def __init__(self, sampler=None):
+        super().__init__()
+        self.sampler = sampler
+
+    def train_dataloader(self):
+        return DataLoader(DATA, 4, shuffle=self.sampler is None, sampler=self.sampler)
+
+
+def test_one_process_shuffles_with_ddps_seed(monkeypatch):
+    monkeypatch.setenv("PL_GLOBAL_SEED", "7")
+    expected = fit(module=partial(Ordered, DistributedSampler(DATA, 1, 0, seed=7)), data=None)
+    assert_close(outcome(fit(ShoalStrategy(), module=Ordered, data=None)), outcome(expected))
+
+
+def test_a_checkpoint_of_0_6_continues_in_shoals_order():
+    saver = callbacks.ModelCheckpoint("own", "{step}", save_top_k=-1, every_n_train_steps=2)
+    torch.manual_seed(0)
+    module = partial(Ordered, support.FleetOrder(DATA, 0))
+    expected = fit(module=module, data=None, extra=[saver], enable_checkpointing=True)
+    torch.save(torch.load("own/step=2.ckpt") | {"shoal": {"workers": 1, "batches": 4}}, "old.ckpt")
+    resumed = fit(ShoalStrategy(), module=Ordered, data=None, ckpt_path="old.ckpt")
+    assert_close(outcome(resumed)["weight"], outcome(expected)["weight"])
+
+
 def test_callbacks_can_be_copied_during_a_fit():
     class Copier(L.Callback):
         def on_train_epoch_end(self, trainer, module):
@@ -782,7 +813,7 @@ def test_callbacks_can_be_copied_during_a_fit():
 
 
 def test_schedules_are_planned_as_under_ddp(monkeypatch):
-    train = partial(fit, module=Scheduled, data=TensorDataset(*DATA[:32]))
+    train = partial(fit_in_order, module=Scheduled, data=TensorDataset(*DATA[:32]))
     expected = outcome(train(accumulate_grad_batches=4))
     support.plan_for(2, monkeypatch)
     for trainer in survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
@@ -890,7 +921,7 @@ def test_all_gather_carries_gradients():
             return (rows @ rows.T).logsumexp(1).mean()
 
     train = partial(
-        fit, module=Contrastive, data=TensorDataset(*DATA[:32]), accumulate_grad_batches=1
+        fit_in_order, module=Contrastive, data=TensorDataset(*DATA[:32]), accumulate_grad_batches=1
     )
     expected = train(batch_size=8)
     with pytest.MonkeyPatch.context() as monkeypatch:
@@ -1079,7 +1110,7 @@ def test_unsupported_options_are_named(name, value):
 def test_example_survives_losing_its_primary(tmp_path, monkeypatch):
     def loader(dataset, batch_size, shuffle=False):
         return DataLoader(
-            dataset, batch_size, sampler=support.FleetOrder(dataset, 0) if shuffle else None
+            dataset, batch_size, sampler=DistributedSampler(dataset, 1, 0) if shuffle else None
         )
 
     def read(side):

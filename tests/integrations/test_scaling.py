@@ -86,7 +86,9 @@ def test_lightnings_manual_optimization_is_scaled(kinds, tmp_path):
         module = Module()
         strategy = ShoalStrategy(world=world)
         options = {"max_epochs": 3, "default_root_dir": tmp_path, "barebones": True}
-        lightning.Trainer(strategy=strategy, **options).fit(module, make_loader())
+        lightning.Trainer(use_distributed_sampler=False, strategy=strategy, **options).fit(
+            module, make_loader()
+        )
         return [read_weights(net) for net in module.children()]
 
     multipliers = list_multipliers(kinds[1])

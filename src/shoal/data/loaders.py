@@ -42,7 +42,7 @@ from shoal.errors import UsageError
 _log = logging.getLogger(__name__)
 
 WorkerData = Literal["same", "unchecked", "shard"]
-_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _ENDLESS_DRAWS = 10**9  # Scripts ask for a billion draws or more to get an endless loader.
 _END = object()
 _INNER_SAMPLERS = ("sampler", "batch_sampler")
@@ -197,12 +197,12 @@ class LoaderSettings:
         if self.worker_data == "shard":
             return 1
         inner = getattr(self.sampler, "sampler", None) if self.samples_batches else None
-        return max(_count_ranks(self.sampler), _count_ranks(inner))
+        return max(count_ranks(self.sampler), count_ranks(inner))
 
     @property
     def is_split_by_rank(self) -> bool:
         """Whether DDP's ranks would take the sampler's indices in turn."""
-        has_ranks = isinstance(self.sampler, DistributedSampler) or _count_ranks(self.sampler) > 1
+        has_ranks = isinstance(self.sampler, DistributedSampler) or count_ranks(self.sampler) > 1
         return has_ranks and not self.samples_batches and self.worker_data != "shard"
 
     @property
@@ -380,7 +380,7 @@ class SampledEpoch:
 
 def unshard(sampler: Any, dataset: Any) -> Any:
     """Undo a sampler's split between ranks, since shoal splits each step itself."""
-    if _count_ranks(sampler) > 1:
+    if count_ranks(sampler) > 1:
         if not _has_standard_length(sampler):
             kind = _SizedRanks if isinstance(sampler, Sized) else _AllRanks
             return kind(sampler, dataset)
@@ -412,18 +412,19 @@ def _keep_state(sampler: Any, whole: Any) -> None:
             vars(sampler)[name] = value
 
 
-def _copy_sampler(sampler: Any, dataset: Any) -> Any:
+def copy_sampler(sampler: Any, dataset: Any) -> Any:
     """Copy a sampler with its generators, containers and inner samplers, which a pass may change.
 
     Other objects are shared, because they may be large or hold open files.
     """
     copies = {id(dataset): dataset}
+    samplers = {id(sampler)}  # Not all of them inherit from Sampler.
 
     def visit(value: Any) -> Any:
         kind = type(value)
         if id(value) in copies:
             return copies[id(value)]
-        if isinstance(value, _GENERATORS) or kind in (np.ndarray, set):
+        if isinstance(value, GENERATORS) or kind in (np.ndarray, set):
             other = copy.deepcopy(value)
         elif kind is torch.Tensor:
             other = value.detach().clone()
@@ -435,7 +436,11 @@ def _copy_sampler(sampler: Any, dataset: Any) -> Any:
         elif kind in (dict, defaultdict):
             other = copies[id(value)] = copy.copy(value)
             other.update({key: visit(item) for key, item in value.items()})
-        elif (value is sampler or isinstance(value, Sampler)) and hasattr(value, "__dict__"):
+        elif (id(value) in samplers or isinstance(value, Sampler)) and hasattr(value, "__dict__"):
+            inner = [vars(value).get(name) for name in _INNER_SAMPLERS]
+            if isinstance(several := vars(value).get("samplers"), list):
+                inner += several
+            samplers.update(map(id, inner))
             other = copies[id(value)] = copy.copy(value)
             vars(other).update(visit(vars(value)))
         else:
@@ -446,7 +451,7 @@ def _copy_sampler(sampler: Any, dataset: Any) -> Any:
     return visit(sampler)
 
 
-def _count_ranks(sampler: Any) -> int:
+def count_ranks(sampler: Any) -> int:
     ranks = getattr(sampler, "num_replicas", getattr(sampler, "world_size", 1))
     return ranks if isinstance(ranks, int) and "rank" in getattr(sampler, "__dict__", ()) else 1
 
@@ -475,9 +480,9 @@ class _AllRanks:
         own_rank = self.sampler.rank
         start = GlobalRandomState()
         drawn = []
-        for rank in range(_count_ranks(self.sampler)):
+        for rank in range(count_ranks(self.sampler)):
             if rank != own_rank:
-                other = _copy_sampler(self.sampler, self._dataset)
+                other = copy_sampler(self.sampler, self._dataset)
                 other.rank = rank
                 drawn.append(list(other))
                 start.restore()
@@ -493,13 +498,13 @@ class _AllRanks:
 
 class _SizedRanks(_AllRanks):
     def __len__(self) -> int:
-        return sum(map(self._count_indices, range(_count_ranks(self.sampler))))
+        return sum(map(self._count_indices, range(count_ranks(self.sampler))))
 
     def _count_indices(self, rank: int) -> int:
         other = copy.copy(self.sampler)
         other.rank = rank
         for name, value in vars(self.sampler).items():
-            if isinstance(value, _GENERATORS):
+            if isinstance(value, GENERATORS):
                 setattr(other, name, copy.deepcopy(value))
         return len(other)
 
@@ -552,7 +557,7 @@ def may_remember_epochs(settings: LoaderSettings) -> bool:
         return False
     # A sampler with set_epoch may still shuffle a list in place, or keep a generator.
     copied = replace(
-        settings, sampler=_copy_sampler(settings.sampler, settings.dataset), generator=None
+        settings, sampler=copy_sampler(settings.sampler, settings.dataset), generator=None
     )
     first, second = (
         run_sampler(copied, seed=0, epoch=0, missed=0, forces_epoch=True) for _ in range(2)
@@ -564,7 +569,7 @@ def list_generators(settings: LoaderSettings) -> list[Any]:
     """Return the random generators of a loader and its samplers."""
     samplers = [settings.sampler, getattr(settings.sampler, "sampler", None)]
     values = [value for each in samplers for value in getattr(each, "__dict__", {}).values()]
-    return [value for value in (settings.generator, *values) if isinstance(value, _GENERATORS)]
+    return [value for value in (settings.generator, *values) if isinstance(value, GENERATORS)]
 
 
 def shares_random_state(one: LoaderSettings, other: LoaderSettings) -> bool:

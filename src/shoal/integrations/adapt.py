@@ -29,6 +29,8 @@ _NOT_FOR_RESTARTS = frozenset(
 )
 
 _framework: str | None = None
+lightning_package: str | None = None
+"""The one of ``LIGHTNING_PACKAGES`` that the script's first ``Trainer`` is from."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,6 +57,9 @@ class RunCommand:
 
     def format_with_adapter(self, framework: str) -> str:
         return self._format(["--adapt", framework], omitted={"--adapt"})
+
+    def format_with_option(self, name: str, value: str) -> str:
+        return self._format([name, value], omitted={name})
 
     def format_for_restarts(self, resume_args: str, resume_from: str) -> str:
         added = ["--resume-args", resume_args, "--resume-from", resume_from]

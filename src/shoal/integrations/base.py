@@ -306,7 +306,7 @@ class TrainerRun:
 
     def _choose_order(self, framework_order: FrameworkOrder | None) -> SampleOrder | None:
         """Return the order of a new run. One that is stored arrives with the run's state."""
-        if framework_order is None:
+        if framework_order is None or framework_order.seed is None:
             return None
         seed = self._options.get("seed") if self.overrides.seed is None else self.overrides.seed
         if self.is_held:
@@ -432,6 +432,12 @@ class TrainerRun:
         self._arrange(loader, framework_order)
         self._open_source()
 
+    def use_order(self, order: SampleOrder | None) -> None:
+        """Continue in the order of a stored run or checkpoint."""
+        self.order = order
+        if order != self._arranged_order:
+            self.use_loader(self._given_loader, self._framework_order)
+
     def _open_source(self) -> None:
         if self._limit_steps is None:
             self.epoch_batches = count_batches(self.loader)
@@ -501,8 +507,7 @@ class TrainerRun:
         """
         with self._closing_on_error():
             is_primary = self.fleet.is_primary  # The first use joins.
-            if self.order != self._arranged_order:
-                self.use_loader(self._given_loader, self._framework_order)
+            self.use_order(self.order)
             if missing_checkpoint and not self.fleet._progress.step:
                 raise UsageError(
                     f"There is no complete checkpoint at {missing_checkpoint}, and the run has no state "
@@ -521,8 +526,9 @@ class TrainerRun:
             )
 
     def _note_held_batch(self) -> None:
+        unit = " batches" if self.loader.batch_sampler is None else ""
         text = (
-            f"The global batch stays {self.reference_batches * self.batch_size} at every size, as under "
+            f"The global batch stays {self.reference_batches * self.batch_size}{unit} at every size, as under "
             f"torchrun with a world size of {self.planned_workers}."
         )
         self.fleet._session.recorder.event({"kind": "note", "text": text})

@@ -47,8 +47,8 @@ class FrameworkOrder(Protocol):
     """Makes a training loader that has the framework's order."""
 
     @property
-    def seed(self) -> int:
-        """The seed that the framework would shuffle with in this process."""
+    def seed(self) -> int | None:
+        """The seed that the framework would shuffle with in this process. None if it keeps the order."""
         ...
 
     def arrange(self, order: SampleOrder, accumulation: int) -> DataLoader[Any]:

@@ -1,9 +1,12 @@
 """Elastic training for Lightning: ``Trainer(strategy=ShoalStrategy())``."""
 
+import sys
+
 from shoal.integrations.base import require_extra
 
-require_extra("lightning", "lightning")
+if "pytorch_lightning" not in sys.modules:
+    require_extra("lightning", "lightning")
 
-from shoal.integrations.lightning.strategy import ShoalStrategy  # noqa: E402
+from shoal.integrations.lightning.strategy import ShoalStrategy
 
 __all__ = ["ShoalStrategy"]

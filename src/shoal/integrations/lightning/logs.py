@@ -15,9 +15,13 @@ from shoal.integrations.framework_files import FrameworkFiles
 _EMPTY_EVENTS_BYTES = 100
 
 
-def use_version(logger: Any, version: int | str) -> None:
-    """Switch to the run's directory. Remove the one that set-up has opened, if nothing was written there."""
-    if logger._experiment is not None and logger.version != version:
+def use_directory(logger: Any, save_dir: str | None, version: int | str) -> None:
+    """Switch to the run's directory. Remove the one that set-up has opened, if nothing was written there.
+
+    Args:
+        save_dir: None to keep the logger's own.
+    """
+    if logger._experiment is not None and (save_dir or logger.version != version):
         logger.finalize("interrupted")
         logger._experiment = None
         directory = Path(logger.log_dir)
@@ -27,6 +31,10 @@ def use_version(logger: Any, version: int | str) -> None:
                     path.unlink()
             directory.rmdir()
     logger._version = version
+    if save_dir is not None:
+        logger._root_dir = save_dir
+        if hasattr(logger, "_save_dir"):
+            logger._save_dir = save_dir
 
 
 def continue_csv(logger: Any) -> None:

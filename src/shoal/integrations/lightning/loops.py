@@ -9,7 +9,7 @@ import copy
 import logging
 import math
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, cast
@@ -22,7 +22,7 @@ from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.base import TrainerRun, is_launched, patching, refuse, skip_on_all_workers
+from shoal.integrations.base import TrainerRun, is_launched, patching, skip_on_all_workers
 from shoal.integrations.lightning.metrics import (
     copy_totals,
     find_metrics,
@@ -36,6 +36,7 @@ from shoal.integrations.lightning.package import (
     _TrainingEpochLoop,
     is_overridden,
 )
+from shoal.integrations.lightning.refusals import format_fixed_size, refuse
 from shoal.integrations.lightning.validation import BatchFetcher
 from shoal.integrations.unsharding import unshard
 
@@ -89,12 +90,14 @@ class ElasticFitLoop(_FitLoop):
 
     Attributes:
         loading: the epoch in which the training loader was made, and the data module's state then.
+        loaded_batches: the length that Lightning has found for that loader, within its limit.
     """
 
     trainer: Any
     trainer_run: TrainerRun | None = None
     loading: dict[str, Any] | None = None
     last_fetcher: Any
+    loaded_batches: float
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "_data_fetcher" and value is not None:
@@ -147,9 +150,10 @@ class ElasticFitLoop(_FitLoop):
             self.loading and every and trainer.current_epoch - self.loading["epoch"] >= every
         )
         loading = self._describe_loading() if is_reload else None
-        with patching(trainer.strategy, is_loading=True):
+        with trainer.strategy.loading_training_data():
             super().setup_data()
         if self._data_fetcher is not fetcher:  # The first call may create the data module's state.
+            self.loaded_batches = self.max_batches
             self.loading = loading or self._describe_loading()
 
     def _describe_loading(self) -> dict[str, Any]:
@@ -181,7 +185,8 @@ class ElasticFitLoop(_FitLoop):
         with run.workers.sharing(False):
             self.setup_data()
         if self._data_fetcher is not None:
-            run.use_loader(read_loader(self.trainer)[0])
+            loader, _, order = self.trainer.strategy.read_training_data()
+            run.use_loader(loader, order)
             self._end_fetcher()
             loop.attach(run)
 
@@ -316,8 +321,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self._is_validation_due = True
             self.on_advance_end(BatchFetcher(iter(()), done=True))  # pyright: ignore
             run.position.is_validation_pending = False
-        elif is_validation_due:
-            self.validate()
+        elif is_validation_due:  # Lightning counts a stream's last step after its validation.
+            with patching(self, _batches_that_stepped=max(0, self._batches_that_stepped - 1)):
+                self.validate()
         elif trainer.checkpoint_callbacks:
             run.workers.exchange_output_model()
 
@@ -347,6 +353,11 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             _set_count(steps.total, count)
         if self.max_steps != -1:
             run.limit_steps(self.max_steps)
+
+    @property
+    def is_in_batch(self) -> bool:
+        """Whether a training batch has begun, and not yet made its update."""
+        return self._start.is_open
 
     @property
     def is_stopping(self) -> bool:
@@ -433,11 +444,39 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             is_filler = step.backward_calls >= len(step) - step.plan.fillers
             restore_totals = self._copy_totals(is_filler)
             try:
-                self.advance(fetcher)
+                with ExitStack() as stack:
+                    if run.is_held:
+                        self._act_as_ddp_rank(done, stack)
+                    self.advance(fetcher)
                 restore_totals()
             finally:
                 self._start.is_open = False
         return fetcher
+
+    def _act_as_ddp_rank(self, done: int, stack: ExitStack) -> None:
+        """Run this worker's next batch as the rank that has it under DDP would."""
+        run, trainer, plan = self.trainer_run, self.trainer, self.step.plan
+        earlier = sum(plan.all_shares[: plan.membership.ranks[0]])
+        self._set_batch_progress((earlier + done) % self._window)
+        executor = run.fleet._session.executor
+        executor.rank_zero_batches = self._window
+        if executor.synchronizes_norm:
+            self.warn_if_ranks_are_missing("Synchronized BatchNorm")
+        # A hook may update something after each batch, such as a moving average of the weights. A worker
+        # that trains for several ranks must do that as often as one rank does.
+        if len(self.step) - done > self._window:
+            for owner in (trainer.lightning_module, *trainer.callbacks):
+                stack.enter_context(patching(owner, on_train_batch_end=lambda *_, **__: None))
+
+    def warn_if_ranks_are_missing(self, call: str) -> None:
+        """Call it for what combines the batches that DDP's ranks would run at the same time."""
+        run = self.trainer_run
+        busy_workers = sum(map(bool, self.step.plan.all_shares))
+        if run.is_held and busy_workers != run.planned_workers and self.trainer.is_global_zero:
+            _log.warning(
+                f"{call} now covers {busy_workers} instead of {run.planned_workers} batches, so "
+                f"the result differs from torchrun's. {format_fixed_size(run.planned_workers)} prevents that."
+            )
 
     def _copy_totals(self, is_needed: bool) -> Callable[[], None]:
         if not is_needed:

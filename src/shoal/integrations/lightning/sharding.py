@@ -19,8 +19,9 @@ from shoal._support.torch_internals import (
     list_hooks_without_fsdp,
     pair_gathered,
 )
-from shoal.integrations.base import patching, refuse
+from shoal.integrations.base import patching
 from shoal.integrations.lightning.package import PACKAGE, callbacks
+from shoal.integrations.lightning.refusals import refuse
 from shoal.integrations.whole_state import select_part
 
 _PART_HOOKS = Patch(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -14,9 +15,10 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.base import TrainerRun, patching, refuse
+from shoal.integrations.adapt import is_adapting
+from shoal.integrations.base import TrainerRun, patching
 from shoal.integrations.framework_files import FrameworkFiles
-from shoal.integrations.lightning.logs import count_rows, rewind_csv, use_version
+from shoal.integrations.lightning.logs import count_rows, rewind_csv, use_directory
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
     PACKAGE,
@@ -24,7 +26,10 @@ from shoal.integrations.lightning.package import (
     is_overridden,
     loggers,
 )
+from shoal.integrations.lightning.refusals import refuse
+from shoal.integrations.output_directory import identify_command, is_run_directory
 from shoal.integrations.rank_entries import SaveHooks
+from shoal.integrations.sample_order import SampleOrder
 
 _log = logging.getLogger(__name__)
 
@@ -46,6 +51,9 @@ class TrainerState:
         kinds = (loggers.CSVLogger, loggers.TensorBoardLogger)
         self._loggers = [logger for logger in trainer.loggers if isinstance(logger, kinds)]
         self._savers = [c for c in trainer.callbacks if isinstance(c, callbacks.ModelCheckpoint)]
+        for saver in self._savers if is_adapting() else ():
+            # Hydra can give each worker a working directory of its own.
+            saver.dirpath = saver.dirpath and _make_absolute(saver.dirpath)
         self.files = {
             str(path)
             for saver in self._savers
@@ -69,14 +77,28 @@ class TrainerState:
     def _describe_files(self) -> dict[str, Any]:
         return {
             "versions": [logger.version for logger in self._loggers],
+            "root_dir": _make_absolute(self._trainer.default_root_dir),
+            "save_dirs": [_make_absolute(logger.save_dir) for logger in self._loggers],
+            "command": identify_command(),
             "files": sorted(self.files),
             "rows": self._count_rows(),
         }
 
     def _follow_files(self, described: dict[str, Any]) -> None:
-        if not self._trainer.strategy.has_opened_logs:
-            for logger, version in zip(self._loggers, described["versions"], strict=False):
-                use_version(logger, version)
+        def choose(directory: str | None, own: str) -> str | None:
+            """Return the run's directory, if it replaces this worker's."""
+            is_other = directory != _make_absolute(own)
+            is_used = is_other and is_run_directory(directory, described.get("command"))
+            return directory if is_used else None
+
+        trainer = self._trainer
+        if root_dir := choose(described.get("root_dir"), trainer.default_root_dir):
+            trainer._default_root_dir = root_dir
+        if not trainer.strategy.has_opened_logs:
+            versions = described["versions"]
+            save_dirs = described.get("save_dirs", [None] * len(versions))
+            for logger, save_dir, version in zip(self._loggers, save_dirs, versions, strict=False):
+                use_directory(logger, choose(save_dir, logger.save_dir), version)
         self.files = set(described.get("files", self.files))
         if self._arrived_rows is not None:
             self._arrived_rows = described.get("rows", [])
@@ -256,6 +278,10 @@ class TrainerState:
         return {key: value for key, value in results.items() if key not in _PROGRESS_ENTRIES}
 
 
+def _make_absolute(directory: Any) -> str:
+    return str(directory) if "://" in str(directory) else os.path.abspath(directory)
+
+
 def _has_framework_save_hook(callback: Any) -> bool:
     """Whether a callback inherits ``on_save_checkpoint`` from one of Lightning's, such as WeightAveraging."""
     bases = (base for base in type(callback).__mro__ if base is not callbacks.Callback)
@@ -296,17 +322,21 @@ def start_from_counters(run: TrainerRun, trainer: Any, checkpoint: dict[str, Any
     is_stateful = bool(saved.get("combined_loader"))
     is_inside = epochs.started > epochs.processed or (is_stateful and not progress.is_last_batch)
     own_batches = progress.current.processed if is_inside else 0
-    if "shoal" not in checkpoint and not progress.is_last_batch:
+    # A held batch counts as DDP does, whichever run has written the checkpoint.
+    written = {} if run.is_held else checkpoint.get("shoal", {})
+    if not written and not progress.is_last_batch:
         # A checkpoint from inside an accumulation has no gradients, so that step starts again.
         repeated = own_batches % run.accumulation
         own_batches -= repeated
         vars(progress.total).update({k: n - repeated for k, n in vars(progress.total).items()})
     steps = math.ceil(own_batches / run.accumulation)
-    if "shoal" in checkpoint:
-        run.planned_workers = checkpoint["shoal"]["workers"]
-        batches = checkpoint["shoal"]["batches"]
+    if written:
+        run.planned_workers = written["workers"]
+        batches = written["batches"]
+        # Up to 0.6, shoal shuffled the samples itself.
+        run.use_order(None if written.get("seed") is None else SampleOrder(written["seed"]))
     else:
-        if checkpoint and epochs.processed and trainer.max_steps == -1:
+        if checkpoint and epochs.processed and trainer.max_steps == -1 and not run.is_held:
             run.infer_planned_workers((step - steps) / epochs.processed)
         batches = steps * run.reference_batches
     if own_batches and progress.is_last_batch and run.epoch_batches < math.inf:

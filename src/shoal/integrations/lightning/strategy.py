@@ -9,42 +9,52 @@ import os
 import signal
 import sys
 import warnings
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import BatchSampler, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from shoal._support.patches import Patch
 from shoal._support.torch_internals import tree_leaves
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet import default_group
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import list_fsdp_modules
+from shoal.fleet.step.batch_policy import find_imposed_policy
+from shoal.integrations.adapt import RunCommand, is_adapting
 from shoal.integrations.base import (
     TrainerRun,
     close_unless_sharded,
     count_start_workers,
+    holds_batch,
     is_first_worker,
     is_launched,
     is_sharded_run,
     may_join_a_run,
     patching,
     read_start_rank,
-    refuse,
     taking_turns,
 )
 from shoal.integrations.lightning.logs import continue_csv
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
 from shoal.integrations.lightning.metrics import synchronizing
+from shoal.integrations.lightning.order import (
+    RankLoaders,
+    WholeOrder,
+    has_read_rank,
+    watching_ranks,
+)
 from shoal.integrations.lightning.package import (
     PACKAGE,
     LayerSync,
@@ -52,6 +62,12 @@ from shoal.integrations.lightning.package import (
     Trainer,
     callbacks,
     loggers,
+    reset_seed,
+)
+from shoal.integrations.lightning.refusals import (
+    add_restart_advice,
+    format_fixed_size,
+    refuse,
 )
 from shoal.integrations.lightning.sharding import (
     check_sharded_options,
@@ -62,6 +78,7 @@ from shoal.integrations.lightning.sharding import (
 from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.manual_updates import needs_closure
+from shoal.integrations.sample_order import FrameworkOrder, SampleOrder, acting_as_rank
 from shoal.integrations.sharding import create_mesh, shard_model, shard_optimizer
 from shoal.integrations.whole_state import accept_whole_weights, write_gathered
 from shoal.integrations.workers import Workers, from_bytes, to_bytes
@@ -119,8 +136,9 @@ class ShoalStrategy(SingleDeviceStrategy):
           rule, ``sync_dist`` covers only this worker.
         - ``all_gather`` concatenates tensors of different lengths, without DDP's padding.
         - ``train_dataloader`` is called before ``configure_optimizers`` and ``on_fit_start``, and sees
-          rank 0 on every worker. A worker gets its DDP rank's samples only if the loader has a
-          ``DistributedSampler`` of its own.
+          rank 0 on every worker.
+        - A loader has DDP's order, without its padding. As under DDP, that shuffles a sequential loader
+          too, but only if the run starts with several workers and the global batch follows them.
         - Lightning starts a loader's processes once before shoal does, so reading a stream must not use
           up its source.
         - ``prepare_data`` runs on every worker, in turn.
@@ -169,10 +187,14 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._shard_layers = shard_layers
         self._until_teardown = ExitStack()
         self._scales_loss = False
-        self._turn = ExitStack()
+        self._evaluation = ExitStack()
+        self._loading: ExitStack | None = None
+        self._rank_loaders: RankLoaders | None = None
+        self._replaces_ddp = False  # whether --adapt has found DDP named in the script
         self._is_size_hidden = False
         self._is_evaluating = False
         self.is_loading = False
+        self._loader_rank = 0
         self._loader_size: int | None = None
         self._reads: set[str] = set()
         self.global_rank = read_start_rank()
@@ -211,17 +233,28 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     @property
     def global_rank(self) -> int:
-        """This worker's rank. It is 0 in a loader hook, since all workers need the same data."""
+        """This worker's rank. In a loader hook it is the same on all workers, which need the same data."""
         self._reads.add("rank")
-        return 0 if self._loader_size else self._rank
+        return self._loader_rank if self._loader_size else self._rank
 
     @global_rank.setter
     def global_rank(self, rank: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
         self._rank = rank
 
     @property
+    def local_rank(self) -> int:
+        """This worker's place on its machine under ``--adapt``, and otherwise 0."""
+        if not is_adapting():
+            return 0
+        return self.global_rank if self._loader_size else int(os.environ["LOCAL_RANK"])
+
+    @local_rank.setter
+    def local_rank(self, _: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Ignore the 0 that the base class assigns."""
+
+    @property
     def world_size(self) -> int:
-        """The number of workers. Loaders are made for those that the run started with.
+        """The number of workers. For loaders and a held batch, those that the run started with.
 
         It is 1 in an evaluation whose batches all reach this worker, as ``all_gather`` is local there.
         """
@@ -232,11 +265,11 @@ class ShoalStrategy(SingleDeviceStrategy):
         if self._is_size_hidden:
             self._is_size_hidden = False
             return 1
-        if self._is_evaluating and not (
-            workers and (workers.shares or self._loop.val_loop.is_in_share)
-        ):
-            return 1
-        if workers is None or self.fleet is None:
+        if self._is_evaluating:
+            is_in_share = workers and self._loop.val_loop.is_in_share and not is_adapting()
+            if not (is_in_share or (workers and workers.shares)):
+                return 1
+        if workers is None or self.fleet is None or self._rank_loaders is not None:
             return count_start_workers()
         return self.fleet.workers
 
@@ -246,9 +279,14 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def on_validation_start(self) -> None:
         self._is_evaluating = True
+        if (
+            is_adapting() and self._workers is None
+        ):  # A sum over all workers would repeat the samples.
+            self._evaluation.enter_context(default_group.assuming_position(0, 1))
 
     def on_validation_end(self) -> None:
         self._is_evaluating = False
+        self._evaluation.close()
 
     on_test_start = on_predict_start = on_validation_start
     on_test_end = on_predict_end = on_validation_end
@@ -258,16 +296,42 @@ class ShoalStrategy(SingleDeviceStrategy):
         """True in ``fit()``, where it turns on ``sync_dist``, but Lightning must not shard a loader."""
         return self._workers is not None and not self.is_loading
 
+    @property
+    def _is_ddp(self) -> bool:
+        """Whether the script would have run under DDP. A batch of a fixed size equals one process."""
+        follows_workers = self._options.get("batch_policy", "proportional") == "proportional"
+        is_imposed = find_imposed_policy(RunOverrides.from_environment()) is not None
+        is_divided = count_start_workers() > 1 and follows_workers and not is_imposed
+        return self._replaces_ddp or is_divided
+
+    def on_exception(self, exception: BaseException) -> None:
+        if self.lightning_module is not None:
+            add_restart_advice(exception, self.lightning_module.trainer)
+
     # Setup
 
     def setup_environment(self) -> None:
         super().setup_environment()
         assert self.lightning_module is not None
         trainer: Any = self.lightning_module.trainer
+        if is_adapting() and (self._replaces_ddp or count_start_workers() > 1):
+            self._set_up_distributed()
+        is_held = holds_batch(self._options)
+        connector = trainer._data_connector
+        self._patch(connector, prepare_data=partial(self._prepare_data, connector.prepare_data))
+        for name in ("limit_val_batches", "limit_test_batches") if is_held else ():
+            if isinstance(limit := getattr(trainer, name), int):  # It counts one rank's batches.
+                self._patch(trainer, **{name: limit * count_start_workers()})
+        if trainer.state.fn == "fit" and is_held:
+            self._rank_loaders = RankLoaders(
+                trainer, count_start_workers(), self._acting_as_rank, is_ddp=self._is_ddp
+            )
         loops = trainer.validate_loop, trainer.test_loop, trainer.predict_loop
         for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop, *loops):
-            source = loop._data_source
-            self._patch(source, dataloader=partial(self._load_whole, source.dataloader))
+            source, load = loop._data_source, self._load_whole
+            if loop is trainer.fit_loop and self._rank_loaders is not None:
+                load = self._load_ranks
+            self._patch(source, dataloader=partial(load, source.dataloader))
         if is_sharded_run():
             for loop in (trainer.fit_loop.epoch_loop.val_loop, *loops):
                 self._patch(loop, inference_mode=False)  # FSDP reuses what it has gathered.
@@ -282,8 +346,6 @@ class ShoalStrategy(SingleDeviceStrategy):
         _extend(trainer.fit_loop, ElasticFitLoop)
         bar = trainer.progress_bar_callback
         self._progress_bar = bar if getattr(bar, "is_enabled", False) else None
-        self._until_teardown.enter_context(self._turn)
-        self._turn.enter_context(taking_turns())  # Every worker prepares the data.
         # Epoch-level metrics cover all workers without that option.
         warnings.filterwarnings("ignore", "It is recommended to use .* sync_dist=True")
         if self._may_continue:  # The files are the run's own.
@@ -293,27 +355,56 @@ class ShoalStrategy(SingleDeviceStrategy):
         if not is_first_worker():
             _skip_saving_config(trainer)
 
+    def _set_up_distributed(self) -> None:
+        """Do what ``DDPStrategy`` does at this point."""
+        reset_seed()
+        if not dist.is_initialized():
+            default_group.init_process_group()
+            dist.init_process_group("nccl" if self.root_device.type == "cuda" else "gloo")
+
+    def _prepare_data(self, prepare: Callable[[], None]) -> None:
+        """Every worker may be the first on its machine, so each does the work of rank 0, in turn."""
+        with taking_turns(), self._acting_as_rank(0, count_start_workers()):
+            prepare()
+
+    @contextmanager
+    def _acting_as_rank(self, rank: int, size: int) -> Iterator[None]:
+        # A ported script has been told not to divide its data by what torch.distributed reports.
+        group = acting_as_rank(rank, size) if is_adapting() else nullcontext()
+        with group, patching(self, _loader_rank=rank, _loader_size=size):
+            yield
+
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Wait only in the script's calls. Lightning's first ends this turn at ``prepare_data``."""
+        """Wait only in the script's calls."""
         if not _is_called_by_lightning():
             self._gather_for_script(None, "barrier()")
             return
-        self._turn.close()
         if name == "post_setup" and self._reads == {"rank", "size"} and count_start_workers() > 1:
             _warn_about_shards("setup() reads trainer.global_rank and trainer.world_size")
         self._reads.clear()
+
+    def _call_loader_hook(self, load: Callable[[], Any], rank: int, size: int) -> tuple[Any, bool]:
+        """Return the hook's loaders for one rank, and whether it has read that rank."""
+        watching = watching_ranks() if is_adapting() else nullcontext({})
+        self._reads.clear()
+        with self._acting_as_rank(rank, size), watching as places:
+            loaders = load()
+        return loaders, "rank" in self._reads or bool(places and has_read_rank(places, loaders))
+
+    def _load_ranks(self, load: Callable[[], Any]) -> Any:
+        assert self._rank_loaders is not None
+        return self._rank_loaders.load(partial(self._call_loader_hook, load))
 
     def _load_whole(self, load: Callable[[], Any]) -> Any:
         """Return a hook's loaders with all of the data, and with the batch sizes that DDP would have.
 
         A hook that reads the rank may have taken a shard, so it runs again as for one process.
         """
-        with patching(self, _loader_size=count_start_workers(), _reads=set()):
-            shards = load()
-            if "rank" not in self._reads or self._loader_size == 1:
+        with patching(self, _reads=set()):
+            shards, has_read = self._call_loader_hook(load, 0, count_start_workers())
+            if not has_read or count_start_workers() == 1:
                 return shards
-        with patching(self, _loader_size=1, _reads=set()):
-            loaders = load()
+            loaders, _ = self._call_loader_hook(load, 0, 1)
             if "size" not in self._reads:
                 _warn_about_shards(
                     "A loader hook reads trainer.global_rank, but not its world_size"
@@ -325,8 +416,32 @@ class ShoalStrategy(SingleDeviceStrategy):
                 self._patch(whole, batch_size=shard.batch_size)
         return loaders
 
+    @contextmanager
+    def loading_training_data(self) -> Iterator[None]:
+        with ExitStack() as stack, patching(self, is_loading=True, _loading=stack):
+            yield
+
+    def read_training_data(self) -> tuple[DataLoader[Any], float, FrameworkOrder]:
+        """Return one loader, the limit on its batches that is left to apply, and its order."""
+        assert self.lightning_module is not None
+        trainer, ranks = self.lightning_module.trainer, self._rank_loaders
+        if ranks is not None:
+            order = SampleOrder(ranks.seed, count_start_workers())
+            return ranks.arrange(order, trainer.accumulate_grad_batches), 1.0, ranks
+        loader, limit = read_loader(trainer)
+        return loader, limit, WholeOrder(trainer, loader, is_ddp=self._is_ddp)
+
     def process_dataloader(self, dataloader: object) -> object:
-        """Undo the split of a ``DistributedSampler``, since the workers divide the batches themselves."""
+        """Undo the split of a ``DistributedSampler``, since the workers divide the batches themselves.
+
+        Under a held batch, the training loaders are instead those of DDP's rank 0.
+        """
+        if self._rank_loaders is not None and self._loading is not None:
+            dataloader = self._rank_loaders.prepare(dataloader)
+            if isinstance(dataloader, DataLoader):
+                # Lightning starts a pass that it does not use, which would advance the generators.
+                self._loading.enter_context(patching(dataloader, _get_iterator=lambda: iter(())))
+            return dataloader
         sampler: Any = getattr(getattr(dataloader, "batch_sampler", None), "sampler", None)
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
             is_plain = type(sampler) is DistributedSampler
@@ -384,9 +499,10 @@ class ShoalStrategy(SingleDeviceStrategy):
             or not fit_loop.max_batches
         ):
             return super().setup(trainer)
-        loader, limit = read_loader(trainer)
+        loader, limit, order = self.read_training_data()
+        accumulation = trainer.accumulate_grad_batches
         run = TrainerRun(
-            loader, trainer.accumulate_grad_batches, self._options, limit_batches=limit
+            loader, accumulation, self._options, limit_batches=limit, framework_order=order
         )
         refuse(
             {
@@ -445,6 +561,8 @@ class ShoalStrategy(SingleDeviceStrategy):
             precision="fp16" if self._scales_loss else "fp32",
         )
         self.fleet = run.fleet
+        if is_manual and run.is_held:
+            _require_all_ranks(run)
         planned = run.planned_workers
         start_from_counters(run, trainer, checkpoint)
         run.join(resume_option="ckpt_path" if checkpoint else None)
@@ -509,7 +627,9 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def teardown(self) -> None:
         self._workers = None
+        self._rank_loaders = None
         self._is_evaluating = False
+        self._evaluation.close()
         self._until_teardown.close()
         if self.fleet is not None:
             close_unless_sharded(self.fleet)
@@ -597,9 +717,10 @@ class ShoalStrategy(SingleDeviceStrategy):
         if src not in values or (has_peers and len(values) == 1):
             _log.warning(
                 "Only the ranks %s took part in the broadcast at %s, so the workers may have different "
-                "values. A joiner repeats the start hooks alone: broadcast in setup() instead.",
+                "values. A joiner repeats the start hooks alone%s.",
                 sorted(values),
                 find_caller(),
+                "" if is_adapting() else ": broadcast in setup() instead",
             )
         return values.get(src, values[min(values)])
 
@@ -629,16 +750,23 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         workers = self._workers
-        if workers is None or self.fleet is None or self.fleet.workers == 1:
-            return tensor
-        if self._loop.val_loop.is_in_share or (workers.shares and not workers.can_gather):
+        # A script that was written for DDP expects the ranks' dimension even on one of them.
+        local = tensor[None] if is_adapting() and dist.is_initialized() else tensor
+        if workers is None or self.fleet is None:
+            return local
+        if self._loop.is_in_batch:
+            self._loop.warn_if_ranks_are_missing("all_gather()")
+        is_in_share = self._loop.val_loop.is_in_share
+        if self.fleet.workers == 1 or (is_in_share and is_adapting()):
+            return local
+        if is_in_share or (workers.shares and not workers.can_gather):
             raise UsageError(
                 "Cannot call all_gather() here, because the workers run different numbers of batches. "
                 "Gather in the hook at the epoch's end or, for validation_step(), pass "
                 "ShoalStrategy(split_validation=False)."
             )
         if not workers.shares:
-            return tensor
+            return local
         with torch.set_grad_enabled(sync_grads and torch.is_grad_enabled()):
             return _AllGather.apply(tensor, workers)
 
@@ -671,10 +799,11 @@ class ShoalStrategy(SingleDeviceStrategy):
         save = partial(super().save_checkpoint, filepath=filepath, storage_options=storage_options)
         if self._workers is not None:
             run = self._loop.trainer_run
-            if run.fleet.workers > 1 or run.planned_workers > 1:
+            if not run.is_held and (run.fleet.workers > 1 or run.planned_workers > 1):
                 checkpoint["shoal"] = {
                     "workers": run.planned_workers,
                     "batches": run.position.batches,
+                    "seed": None if run.order is None else run.order.seed,
                 }
             self._state.files.add(str(filepath))
             save = partial(self._record, filepath, save)
@@ -701,6 +830,19 @@ class ShoalStrategy(SingleDeviceStrategy):
             return exists
         is_foreign = exists and not self._loop.trainer_run.files.has_created(Path(filepath))
         return is_foreign or str(filepath) in self._state.files
+
+
+def adapt_strategy(given: Any, *, syncs_norm: bool, nodes: int) -> Any:
+    """Return the strategy that ``--adapt`` uses in place of ``auto``, DDP or the script's ShoalStrategy."""
+    strategy: Any = given
+    if not isinstance(given, ShoalStrategy):
+        strategy = ShoalStrategy()
+        strategy._replaces_ddp = not isinstance(given, str) or given.lower() != "auto"
+    if syncs_norm:
+        strategy._options.setdefault("batch_norm", "sync")
+    # The script's number of nodes only divides the workers, for `trainer.num_devices`.
+    strategy.num_nodes = nodes if nodes and count_start_workers() % nodes == 0 else 1
+    return strategy
 
 
 class _AllGather(torch.autograd.Function):
@@ -741,7 +883,21 @@ def _extend(loop: object, kind: type) -> None:
         _LOOPS.set(loop, "__class__", kind)
 
 
+def _require_all_ranks(run: TrainerRun) -> None:
+    """The script updates after each batch, so one worker cannot train the batches of two ranks."""
+    if getattr(run.fleet._session.world, "min_workers", 1) >= run.planned_workers:
+        return
+    fixed_size = format_fixed_size(run.planned_workers).split()
+    command = RunCommand.from_environment().format_with_option(*fixed_size)
+    raise UsageError(
+        "With manual optimization or an optimizer that needs a closure, a step equals torchrun's only on "
+        f"at least {run.planned_workers} workers. Make it wait for a lost worker's replacement:\n  {command}"
+    )
+
+
 def _warn_about_shards(finding: str) -> None:
+    if is_adapting():  # Its user may not own the script. Workers whose data differ still raise.
+        return
     _log.warning(
         "%s. If it selects a shard of the data without a DistributedSampler, training and metrics miss "
         "the rest. Read both values in the loader hook, such as train_dataloader(), instead.",

@@ -1,0 +1,68 @@
+"""Refuse what the adapter does not support. Under ``--adapt``, the advice is a command and no edit."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from shoal.errors import UsageError
+from shoal.integrations import base
+from shoal.integrations.adapt import format_restart_advice, is_adapting
+from shoal.integrations.lightning.package import PACKAGE, loggers
+
+_TIME_IN_NAME = re.compile(r"\d\d[-_:.]\d\d[-_:.]\d\d|\d{6}")
+
+
+def refuse(options: Mapping[str, tuple[object, str]]) -> None:
+    """Like ``base.refuse``. The user of ``--adapt`` may not own the script, so that omits the advice."""
+    if not is_adapting():
+        return base.refuse(options)
+    if used := [name for name, (is_used, _) in options.items() if is_used]:
+        raise UsageError("\n".join(f"shoal does not support {name}." for name in used))
+
+
+def add_restart_advice(error: BaseException, trainer: Any) -> None:
+    """Under ``--adapt``, end a ``UsageError`` with the run's command in restart mode, unless it has one."""
+    if not (is_adapting() and isinstance(error, UsageError)) or "\n  shoal run " in str(error):
+        return
+    arguments, lines = "--ckpt_path {checkpoint}", [str(error)]
+    if _is_hydra_job():
+        arguments = (
+            "\"ckpt_path='{checkpoint}'\""  # A name such as epoch=1.ckpt needs Hydra's quotes.
+        )
+    elif f"{PACKAGE}.cli" not in sys.modules:
+        lines.append(
+            "If the script's option for a checkpoint is not --ckpt_path, replace it below."
+        )
+    error.args = ("\n".join([*lines, format_restart_advice(arguments, _find_pattern(trainer))]),)
+
+
+def format_fixed_size(workers: int) -> str:
+    """Return the option with which a step waits for all of the run's starting workers."""
+    machines = int(os.environ.get("GROUP_WORLD_SIZE", "1"))
+    return f"--nnodes {machines}" if machines > 1 else f"--workers {workers}:{workers}"
+
+
+def _is_hydra_job() -> bool:
+    module = sys.modules.get("hydra.core.hydra_config")
+    return module is not None and module.HydraConfig.initialized()
+
+
+def _find_pattern(trainer: Any) -> str:
+    """Return a glob for the Trainer's checkpoints, also those of a later start with another directory."""
+    directory = getattr(trainer.checkpoint_callback, "dirpath", None)
+    logger = trainer.logger
+    if directory is None:
+        directory = Path(getattr(logger, "save_dir", None) or trainer.default_root_dir)
+        if logger is not None:
+            directory /= f"{logger.name}/*"
+        directory /= "checkpoints"
+    parts = list(Path(os.path.abspath(directory)).parts)
+    if isinstance(logger, loggers.CSVLogger | loggers.TensorBoardLogger):
+        parts = [re.sub(r"^version_\d+$", "*", part) for part in parts]
+    parts = ["*" if _TIME_IN_NAME.search(part) else part for part in parts]
+    return str(Path(*parts, "*.ckpt"))
