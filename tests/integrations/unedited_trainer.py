@@ -63,6 +63,10 @@ class RegroupingTrainer(Trainer):
 
 
 class Kill(TrainerCallback):
+    def on_log(self, args, state, control, **_):
+        if args.process_index == 0:  # Axolotl adds its memory use in this way.
+            state.log_history[-1]["is_from_rank_zero"] = True
+
     def on_step_begin(self, args, state, control, **_):
         is_due = os.path.exists("kill") and state.global_step == int(Path("kill").read_text())
         if is_due and args.process_index == 0:
@@ -120,6 +124,7 @@ def main(case, *options):
     dist.barrier()
     Path("trained").touch()
     trainer.train(resume_from_checkpoint=options[1] if options else None)
+    assert all(row["is_from_rank_zero"] for row in trainer.state.log_history if "loss" in row)
     if first_rank == 0:
         Path("saved-by-rank-0").write_text(str(trainer.state.global_step))
     if PartialState().is_main_process:

@@ -370,7 +370,11 @@ class ShoalTrainer(Trainer):
         self._set_rank(run.workers.rank)
         self._begin_training()
         if args.eval_on_start and run.is_at_start:
-            with fleet.long_operation(), patching(self, _split_validation=False):
+            with (
+                fleet.long_operation(),
+                self._sharing_log(),
+                patching(self, _split_validation=False),
+            ):
                 self._evaluate(None, self._ignored_keys, skip_scheduler=True)
         if args.max_steps > 0:
             limits = None, args.max_steps
@@ -580,7 +584,7 @@ class ShoalTrainer(Trainer):
         """Log, evaluate, save and stop, as the callbacks have asked."""
         run, control, (norm, lr) = self._run, self.control, self._last_update
         if control.should_log or control.should_evaluate or control.should_save:
-            with run.fleet.long_operation(), ExitStack() as stack:
+            with run.fleet.long_operation(), self._sharing_log(), ExitStack() as stack:
                 if control.should_evaluate or control.should_save:
                     stack.enter_context(run.workers.showing(run.workers.exchange_output_model()))
                 self._maybe_log_save_evaluate(
@@ -599,6 +603,19 @@ class ShoalTrainer(Trainer):
             run.fleet.stop()
         else:
             refuse({"should_epoch_stop": (control.should_epoch_stop, "Set should_training_stop.")})
+
+    @contextmanager
+    def _sharing_log(self) -> Iterator[None]:
+        """Under ``--adapt``, give all workers the rows that the primary logs in the block.
+
+        Tools add columns on rank 0 only, and fail on a log whose earlier rows are another rank's.
+        """
+        run, first = self._run, len(self.state.log_history)
+        yield
+        if run.overrides.adapt and run.workers.step_together and run.workers.can_gather:
+            rows = run.workers.receive_from_primary(lambda: self.state.log_history[first:])
+            if rows is not None:
+                self.state.log_history[first:] = rows
 
     def evaluation_loop(
         self,

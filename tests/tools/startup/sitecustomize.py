@@ -2,6 +2,7 @@
 
 import os
 import runpy
+import sys
 import time
 from pathlib import Path
 
@@ -9,6 +10,10 @@ from shoal._support.import_watch import after_import
 
 runpy.run_path(str(Path(__file__).parents[2] / "startup" / "sitecustomize.py"), run_name=__name__)
 CONTROL = Path("control").resolve()
+if (
+    "CUDA_STAND_IN_GPUS" in os.environ
+):  # It cannot run the kernels that these would compile or download.
+    sys.modules.update(triton=None, kernels=None)
 
 
 def wait_at_each_step(module):
