@@ -112,6 +112,7 @@ def main(case, *options):
     )
     args.warmup_steps = 2 * args.world_size  # Tools derive their settings from the world size.
     state = PartialState()
+    assert args.distributed_state.distributed_type == "MULTI_CPU"  # TRL's device map depends on it.
     ranks = {args.process_index, state.process_index, dist.get_rank()}
     assert len(ranks) == 1 and args.world_size == state.num_processes == dist.get_world_size() == 2
     if case == "dated":

@@ -13,7 +13,8 @@ from collections.abc import Mapping
 from functools import wraps
 from typing import Any
 
-from transformers.training_args import TrainingArguments
+from accelerate.utils import DistributedType
+from transformers.training_args import ParallelMode, TrainingArguments
 
 from shoal._support.patches import Patch, list_active
 from shoal.errors import UsageError
@@ -22,14 +23,15 @@ from shoal.integrations.adapt import format_restart_advice, is_adapting
 from shoal.integrations.base import count_start_workers, is_launched, read_start_rank, refuse
 
 _CLASS = Patch(
-    "`TrainingArguments.main_process_first`, and their warning about a process group",
+    "`__post_init__`, `parallel_mode` and `main_process_first` of `TrainingArguments`, and their "
+    "warning about a process group",
     active="From the import of the Trainer adapter on",
-    purpose="The workers take turns instead of waiting at a barrier, and shoal's group is no mistake.",
+    purpose="Tools see a distributed run, while Trainer makes no collectives of its own.",
 )
 _STATE = Patch(
     "The `distributed_state` of a trainer's `TrainingArguments`",
-    active="From `elastic()` or `ShoalTrainer()` on",
-    purpose="The rank and size follow the fleet.",
+    active="From their creation under `shoal run` on, or from `elastic()` or `ShoalTrainer()`",
+    purpose="It has the type that it has under torchrun, and the rank and size follow the fleet.",
 )
 
 
@@ -38,12 +40,27 @@ def watch_arguments() -> None:
     report_ranks()
     if _CLASS in list_active():
         return
-    original = TrainingArguments.main_process_first
+    finish = TrainingArguments.__post_init__
+    read_mode = vars(TrainingArguments)["parallel_mode"].fget
+    go_first = TrainingArguments.main_process_first
 
-    @wraps(original)
+    @wraps(finish)
+    def finish_as_distributed(args: TrainingArguments) -> None:
+        finish(args)
+        if is_launched() and args.distributed_state is not None:
+            _report_distributed_type(args)
+
+    def parallel_mode(args: TrainingArguments) -> ParallelMode:
+        mode = read_mode(args)
+        is_shoals = mode is ParallelMode.DISTRIBUTED and is_launched()
+        return ParallelMode.NOT_PARALLEL if is_shoals else mode
+
+    @wraps(go_first)
     def main_process_first(*args: Any, **kwargs: Any) -> Any:
-        return take_turns() if is_launched() else original(*args, **kwargs)
+        return take_turns() if is_launched() else go_first(*args, **kwargs)
 
+    _CLASS.set(TrainingArguments, "__post_init__", finish_as_distributed)
+    _CLASS.set(TrainingArguments, "parallel_mode", property(parallel_mode))
     _CLASS.set(TrainingArguments, "main_process_first", main_process_first)
     logger = logging.getLogger(TrainingArguments.__module__)
     logger.addFilter(_is_true_message)
@@ -53,6 +70,17 @@ def watch_arguments() -> None:
 def _is_true_message(record: logging.LogRecord) -> bool:
     is_about_group = str(record.msg).startswith("torch.distributed process group is initialized")
     return not (is_about_group and is_launched())
+
+
+def _report_distributed_type(args: TrainingArguments) -> None:
+    """TRL would otherwise spread each worker's model over all GPUs of the machine."""
+    shared: Any = args.distributed_state
+    state = copy.copy(shared)
+    names = ("process_index", "local_process_index", "num_processes")
+    vars(state).update({name: getattr(shared, name) for name in names})
+    is_cuda = args.device.type == "cuda"
+    state.distributed_type = DistributedType.MULTI_GPU if is_cuda else DistributedType.MULTI_CPU
+    _STATE.set(args, "distributed_state", state)
 
 
 def claim_arguments(args: TrainingArguments) -> None:

@@ -1,3 +1,4 @@
+# All weights train, because Axolotl does not seed a LoRA adapter, also under torchrun.
 base_model: model
 datasets:
   - path: data/instructions.json
@@ -5,11 +6,6 @@ datasets:
 val_set_size: 6
 dataset_num_proc: 1
 sequence_len: 128
-adapter: lora
-lora_r: 8
-lora_alpha: 16
-lora_dropout: 0.0
-lora_target_linear: true
 output_dir: out
 bf16: false
 seed: 42
@@ -27,6 +23,3 @@ logging_steps: 4
 # Without this, Axolotl puts each of several ranks on a GPU, also where there is none.
 max_memory:
   cpu: 4GB
-lora_mlp_kernel: false
-lora_qkv_kernel: false
-lora_o_kernel: false

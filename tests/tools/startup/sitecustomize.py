@@ -12,13 +12,15 @@ runpy.run_path(str(Path(__file__).parents[2] / "startup" / "sitecustomize.py"), 
 CONTROL = Path("control").resolve()
 if (
     "CUDA_STAND_IN_GPUS" in os.environ
-):  # It cannot run the kernels that these would compile or download.
-    sys.modules.update(triton=None, kernels=None)
+):  # It cannot run the kernels that Triton or a hub would supply.
+    sys.modules["triton"] = None
+    os.environ["USE_HUB_KERNELS"] = "NO"
 
 
 def wait_at_each_step(module):
     def on_step_begin(_callback, args, state, control, model, **_):
-        (CONTROL / f"device-{os.getpid()}").write_text(str(next(model.parameters()).device))
+        devices = {str(parameter.device) for parameter in model.parameters()}
+        (CONTROL / f"device-{os.getpid()}").write_text(" ".join(devices))
         (CONTROL / f"step-{state.global_step}-rank-{args.process_index}").write_text(
             str(os.getpid())
         )
