@@ -248,12 +248,21 @@ def train(case):
     Path(f"{case}.json").write_text(json.dumps(result))
 
 
+def train_as_hydra_does(case):
+    try:
+        train(case)
+    except Exception:
+        sys.exit(1)
+
+
 def run_script(arguments):
     warnings.filterwarnings("ignore", ".*(many workers|LeafSpec|During .trainer.test|to overfit)")
     for argument in arguments[:-2] if CHECKPOINT else arguments:
         if "=" in argument:
             name, _, value = argument.partition("=")
             FAULTS[name] = value.split(",")
+        elif "hydra" in FAULTS:
+            train_as_hydra_does(argument)
         else:
             train(argument)
 

@@ -68,7 +68,7 @@ def runs(tmp_path_factory):
         *interrupt("limited", 2, workers=1),
         *interrupt("weighted", 5, workers=3),
         ("ported", "--workers 2:2", "ported= even even_sequential"),
-        ("fsdp", f"{ADAPT} 1", "fsdp"),
+        ("fsdp", f"{ADAPT} 1", "hydra= fsdp"),
     )
 
 
@@ -105,7 +105,7 @@ def test_a_ported_script_has_the_order_of_ddp(runs, case):
         assert_close(own[name], ddp[name])
 
 
-def test_fsdp_is_refused_with_a_command(runs):
+def test_fsdp_is_refused_with_a_command_although_the_script_catches_errors(runs):
     assert runs.codes["fsdp"] == [2]
     assert "does not support strategy='fsdp'" in runs.read_output("fsdp")
     assert "/out/fsdp/*/csv/lightning_logs/*/checkpoints/*.ckpt" in runs.read_output("fsdp")
@@ -131,7 +131,7 @@ def test_fewer_workers_with_the_standalone_package(tmp_path):
 
 @pytest.mark.release_check
 def test_the_commands_that_refusals_suggest_survive_a_kill(tmp_path):
-    cases = {"hook": "kill=7:1 hook", "manual": "kill=7:0 manual"}
+    cases = {"hook": "kill=6:1 hook", "manual": "kill=6:0 manual"}
     refused = Runs(tmp_path, *[(name, f"{ADAPT} 2", text) for name, text in cases.items()])
     assert refused.codes == {"hook": [2], "manual": [2]}
     suggested = []
@@ -141,6 +141,6 @@ def test_the_commands_that_refusals_suggest_survive_a_kill(tmp_path):
         suggested.append((name, shlex.join(options), arguments))
     runs = Runs(tmp_path, ("ddp", "ddp 2", "hook manual"), *suggested)
     for name in cases:
-        assert "was killed by SIGKILL" in runs.read_output(name)
+        assert (tmp_path / name / "killed6").exists()
         assert_close(runs.read(name, name)["state"], runs.read("ddp", name)["state"])
     assert "Restoring states from the checkpoint" in runs.read_output("hook")

@@ -31,9 +31,7 @@ def add_restart_advice(error: BaseException, trainer: Any) -> None:
         return
     arguments, lines = "--ckpt_path {checkpoint}", [str(error)]
     if _is_hydra_job():
-        arguments = (
-            "\"ckpt_path='{checkpoint}'\""  # A name such as epoch=1.ckpt needs Hydra's quotes.
-        )
+        arguments = r"ckpt_path=\"{checkpoint}\""  # Hydra needs quotes around epoch=1.ckpt.
     elif f"{PACKAGE}.cli" not in sys.modules:
         lines.append(
             "If the script's option for a checkpoint is not --ckpt_path, replace it below."

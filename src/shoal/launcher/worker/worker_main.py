@@ -139,6 +139,18 @@ def expected_exit_code(error: BaseException) -> int | None:
     )
 
 
+def find_expected_error(error: BaseException) -> BaseException:
+    """Return shoal's error, if an adapted tool has turned it into another or an exit code, as Hydra does."""
+    cause: BaseException | None = error
+    if isinstance(error, SystemExit):
+        cause = None if error.code in (None, 0) else error.__context__
+    while adapt.is_adapting() and cause is not None:
+        if expected_exit_code(cause) is not None:
+            return cause
+        cause = cause.__cause__
+    return error
+
+
 def lacks_process_group(error: BaseException) -> bool:
     """Recognize the errors of a script that expects torchrun's variables or process group."""
     if isinstance(error, KeyError):
@@ -300,7 +312,8 @@ def main(script: str, arguments: list[str]) -> int:
         report_late_imports(late)
         with require_adapter():
             run_as_main(script)
-    except BaseException as error:
+    except BaseException as raised:
+        error = find_expected_error(raised)
         if not isinstance(error, SystemExit) or error.code not in (None, 0):
             # The fleet's exit handler reads this to tell a failure from a ``break``.
             sys.last_value = error
