@@ -21,6 +21,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from shoal._support.heap import list_instances
 from shoal.data.fingerprint import Fingerprint
 from shoal.distributed.base import Membership, World
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.gather import all_gather_bytes
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.state.progress import TrainingProgress
@@ -32,10 +33,15 @@ _FREE_FINGERPRINTS = 8
 _TIME_SHARE = 0.005
 _TORCH_DATASETS = (ConcatDataset, Subset, TensorDataset)
 
-_ADVICE = (
-    'If each worker loads its own shard, pass worker_data="shard" to fleet.batches(). If the values '
-    'differ on purpose, pass worker_data="unchecked".'
-)
+
+def _advise_on_worker_data() -> str:
+    """Return the end of a message, which starts with a space. Under ``--adapt`` there is no such call."""
+    if RunOverrides.from_environment().adapt:
+        return ""
+    return (
+        ' If each worker loads its own shard, pass worker_data="shard" to fleet.batches(). If the values '
+        'differ on purpose, pass worker_data="unchecked".'
+    )
 
 
 def compare_workers(fingerprints: Mapping[str, str]) -> None:
@@ -46,7 +52,7 @@ def compare_workers(fingerprints: Mapping[str, str]) -> None:
         if difference := own.find_difference(first):
             advice = (
                 "Every worker must pass the same data set, which shoal splits between them. Seed "
-                f"random splits equally, and sort lists of files. {_ADVICE}"
+                f"random splits equally, and sort lists of files.{_advise_on_worker_data()}"
             )
             if own.unit != "samples":
                 advice = "As under DDP, all shards must have the same number of batches."
@@ -187,5 +193,6 @@ class DataCheck:
         raise UsageError(
             f"The data set differs from the run's: {difference} at {event}. Samples would be skipped or "
             "repeated. Pass the same data in the same order, or use a new run directory. Derive any "
-            f"change between epochs from the epoch's number, since earlier epochs do not run again. {_ADVICE}"
+            f"change between epochs from the epoch's number, since earlier epochs do not run again."
+            + _advise_on_worker_data()
         )
