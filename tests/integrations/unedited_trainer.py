@@ -62,6 +62,11 @@ class RegroupingTrainer(Trainer):
         self._buffered_inputs = None
 
 
+class Normalization(torch.nn.BatchNorm1d):
+    def forward(self, states):
+        return super().forward(states.mT).mT
+
+
 class Kill(TrainerCallback):
     def on_log(self, args, state, control, **_):
         if args.process_index == 0:  # Axolotl adds its memory use in this way.
@@ -99,6 +104,7 @@ def main(case, *options):
     args = TrainingArguments(
         f"out/{time.time_ns()}" if case == "dated" else "out",
         use_cpu=True,
+        ddp_broadcast_buffers=True,
         ddp_backend="gloo",
         deepspeed={"zero_optimization": {"stage": 1}} if case == "deepspeed" else None,
         per_device_train_batch_size=2,
@@ -115,22 +121,32 @@ def main(case, *options):
     assert args.distributed_state.distributed_type == "MULTI_CPU"  # TRL's device map depends on it.
     ranks = {args.process_index, state.process_index, dist.get_rank()}
     assert len(ranks) == 1 and args.world_size == state.num_processes == dist.get_world_size() == 2
-    if case == "dated":
+    time.sleep(0.3 * state.is_main_process)
+    with args.main_process_first():
+        if state.is_main_process:
+            Path("prepared").touch()
+        assert Path("prepared").exists()
+    if case == "dated":  # All of its workers take part, also after the resume.
+        with state.split_between_processes(torch.eye(3), apply_padding=True) as rows:
+            assert rows.tolist() == torch.eye(3)[[[0, 1], [2, 2]][state.process_index]].tolist()
         os.makedirs(args.output_dir)
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
     config = LlamaConfig(vocab_size=16, num_attention_heads=1, initializer_range=0.3, **sizes)
     kind = {"own_loader": OwnLoaderTrainer, "regrouping": RegroupingTrainer}.get(case, Trainer)
-    trainer = kind(LlamaForCausalLM(config), args, train_dataset=make_data(), callbacks=[Kill])
+    model = LlamaForCausalLM(config)
+    model.model.norm = Normalization(8)
+    trainer = kind(model, args, train_dataset=make_data(), callbacks=[Kill])
     dist.barrier()
     Path("trained").touch()
     trainer.train(resume_from_checkpoint=options[1] if options else None)
-    assert all(row["is_from_rank_zero"] for row in trainer.state.log_history if "loss" in row)
     if first_rank == 0:
         Path("saved-by-rank-0").write_text(str(trainer.state.global_step))
     if PartialState().is_main_process:
-        losses = [row["loss"] for row in trainer.state.log_history if "loss" in row]
-        weights = torch.nn.utils.parameters_to_vector(trainer.model.parameters())
+        rows = [row for row in trainer.state.log_history if "loss" in row]
+        assert all(row["is_from_rank_zero"] for row in rows)
+        losses = [row["loss"] for row in rows]
+        weights = torch.cat([value.flatten().float() for value in model.state_dict().values()])
         with Path("results.jsonl").open("a") as file:
             print(json.dumps([losses, weights.tolist()]), file=file)
     dist.barrier()

@@ -18,7 +18,6 @@ from shoal.integrations.base import (
     refuse,
     require_extra,
     skip_on_all_workers,
-    taking_turns,
 )
 from shoal.integrations.rank_entries import SaveHooks
 
@@ -715,8 +714,8 @@ class Accelerator(FleetAccelerator):
         return self._concatenate(input_data, gather, as_objects=use_gather_object)
 
     def main_process_first(self) -> Any:
-        """Run the block on one worker at a time. Any of them may be the first on its machine."""
-        return taking_turns() if self.workers is None else nullcontext()
+        """Run the block on the main process, and then on one other worker at a time."""
+        return self.going_first(is_first=self.is_main_process)
 
     local_main_process_first = main_process_first
 

@@ -31,7 +31,7 @@ from shoal._support.patches import Patch, list_active
 from shoal._support.torch_internals import tree_leaves
 from shoal.distributed.control.setup_client import releasing_turn
 from shoal.fleet import default_group
-from shoal.integrations.base import count_start_workers, patching, read_start_rank
+from shoal.integrations.base import count_start_workers, patching, read_start_rank, taking_turns
 from shoal.integrations.workers import Workers, from_bytes, to_bytes
 
 _log = logging.getLogger(__name__)
@@ -42,6 +42,10 @@ _SCALER = Patch(
     active="With fp16 under a Hugging Face adapter",
     purpose="The fleet scales the loss, so that all workers skip the same steps.",
 )
+
+
+# The method as Accelerate has it. A worker's ``PartialState`` calls that of ``Collectives``.
+_SPLIT = accelerate.PartialState.split_between_processes
 
 
 class Collectives:
@@ -115,6 +119,22 @@ class Collectives:
         else:
             self.gather_values(None)
 
+    @contextmanager
+    def going_first(self, *, is_first: bool) -> Iterator[None]:
+        """Run a block on the first workers, and then on the others. During training, all run it at once.
+
+        A later worker passes the recorded barrier, so a lock also admits one worker at a time.
+        """
+        if self.workers is not None:
+            yield
+            return
+        if not is_first:
+            Collectives.wait_for_everyone(self)
+        with taking_turns():
+            yield
+        if is_first:
+            Collectives.wait_for_everyone(self)
+
     def gather(self, tensor: Any) -> Any:
         """Concatenate the workers' tensors, which may differ in length."""
         return self._concatenate(tensor, self.gather_values)
@@ -150,12 +170,27 @@ class Collectives:
                 return value
             shape = list(value.shape)
             shape[dim] = max(self.gather_values(value.shape[dim])) - value.shape[dim]
-            padding = value.new_full(shape, pad_index)
+            padding = torch.as_tensor(pad_index).to(value).expand(shape)  # It may be a whole row.
             return torch.cat([padding, value] if pad_first else [value, padding], dim)
 
         if not self.has_peers or self._is_in_whole_pass:
             return tensor
         return recursively_apply(pad, tensor, error_on_other_type=True)
+
+    @contextmanager
+    def split_between_processes(self, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
+        """Divide ``inputs`` between the workers that a gather would cover here."""
+        if not self.has_peers:
+            yield inputs
+            return
+        self.has_read_whole = False
+        outside = default_group.outside_peers
+        rank, size = outside().position() if self.workers is None else self.workers.share_position
+        state: Any = SimpleNamespace(num_processes=size, process_index=rank, device=self.device)
+        # Accelerate changes a dict.
+        own = copy.copy(inputs) if isinstance(inputs, dict) else inputs
+        with _SPLIT(state, own, apply_padding) as share:
+            yield _pad_tensors(share, inputs, size) if apply_padding else share
 
 
 class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -227,22 +262,6 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
             return super().gather_for_metrics(input_data, use_gather_object)
         gather = partial(self.gather_values, is_per_sample=True)
         return self._concatenate(input_data, gather, as_objects=use_gather_object)
-
-    @contextmanager
-    def split_between_processes(self, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
-        """Divide ``inputs`` between the workers that a gather would cover here."""
-        if not self.has_peers:
-            yield inputs
-            return
-        self.has_read_whole = False
-        outside = default_group.outside_peers
-        rank, size = outside().position() if self.workers is None else self.workers.share_position
-        state: Any = SimpleNamespace(num_processes=size, process_index=rank, device=self.device)
-        split = accelerate.PartialState.split_between_processes
-        # Accelerate changes a dict.
-        own = copy.copy(inputs) if isinstance(inputs, dict) else inputs
-        with split(state, own, apply_padding) as share:
-            yield _pad_tensors(share, inputs, size) if apply_padding else share
 
 
 def _pad_tensors(share: Any, whole: Any, workers: int) -> Any:

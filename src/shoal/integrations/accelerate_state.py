@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from functools import wraps
 from typing import Any
 
@@ -18,7 +18,7 @@ from accelerate.state import AcceleratorState, PartialState
 from shoal._support.patches import Patch, list_active
 from shoal.fleet import default_group
 from shoal.integrations.accelerate_collectives import find_collectives
-from shoal.integrations.base import is_launched, taking_turns
+from shoal.integrations.base import is_launched
 
 _RANKS = Patch(
     "The ranks, size and barriers of `accelerate.PartialState`",
@@ -67,21 +67,33 @@ def _make_property(name: str, read: Callable[[], int]) -> property:
     return property(get, store)
 
 
-def _wait_for_everyone() -> None:
+def _is_local_main(state: PartialState) -> bool:
+    """The primary writes its machine's files, whichever GPU it has."""
+    return state.local_process_index == 0 or state.process_index == 0
+
+
+def _wait_for_everyone(_: PartialState) -> None:
     find_collectives().wait_for_everyone()
 
 
-def take_turns() -> AbstractContextManager[Any]:
-    """Run a block on one worker at a time. Any of them may be the first on its machine."""
-    return taking_turns() if find_collectives().workers is None else nullcontext()
+def _let_main_go_first(state: PartialState) -> AbstractContextManager[None]:
+    return find_collectives().going_first(is_first=state.is_main_process)
 
 
-def _replace_method(name: str, replacement: Callable[[], Any]) -> None:
+def _let_local_main_go_first(state: PartialState) -> AbstractContextManager[None]:
+    return find_collectives().going_first(is_first=state.is_local_main_process)
+
+
+def _split(_: PartialState, *args: Any, **kwargs: Any) -> AbstractContextManager[Any]:
+    return find_collectives().split_between_processes(*args, **kwargs)
+
+
+def _replace_method(name: str, replacement: Callable[..., Any]) -> None:
     original = getattr(PartialState, name)
 
     @wraps(original)
-    def method(state: PartialState) -> Any:
-        return replacement() if is_launched() else original(state)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        return (replacement if is_launched() else original)(*args, **kwargs)
 
     _RANKS.set(PartialState, name, method)
 
@@ -100,9 +112,11 @@ def report_ranks() -> None:
     # Without this, `on_main_process` and its like would run their function on every worker.
     has_others = property(lambda state: state.num_processes > 1 or state.process_index > 0)
     _RANKS.set(PartialState, "use_distributed", has_others)
+    _RANKS.set(PartialState, "is_local_main_process", property(_is_local_main))
     _replace_method("wait_for_everyone", _wait_for_everyone)
-    _replace_method("main_process_first", take_turns)
-    _replace_method("local_main_process_first", take_turns)
+    _replace_method("main_process_first", _let_main_go_first)
+    _replace_method("local_main_process_first", _let_local_main_go_first)
+    _replace_method("split_between_processes", _split)
     _RANKS.set(
         accelerate.data_loader,
         "PartialState",

@@ -32,6 +32,7 @@ from shoal._support.classes import is_instance
 from shoal._support.patches import Patch
 from shoal._support.tensors import states_equal
 from shoal._support.torch_internals import inner_schedulers_of
+from shoal.data.loaders import parse_loader
 from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun
 from shoal.distributed.control.setup_client import holding_turn, read_start_position
 from shoal.distributed.transfer.serialization import copy_to_host
@@ -482,12 +483,25 @@ class TrainerRun:
         if batches and not is_whole:
             boundaries = reader.boundaries
             progress.cursor += boundaries[batches] if boundaries else batches * self.batch_size
-            if reader.settings.shuffle and read_start_rank() == 0:
+            if self._was_shuffled_by_releases and read_start_rank() == 0:
+                _log.warning(
+                    "The checkpoint is from the middle of epoch %d. If shoal 0.6 or earlier wrote it, "
+                    "the rest of that epoch has another order, so some samples repeat and others are "
+                    "missed. To keep that order, give the adapter the run's seed as seed=.",
+                    epoch,
+                )
+            elif reader.settings.shuffle and read_start_rank() == 0:
                 _log.warning(
                     "The checkpoint is from the middle of epoch %d. Unless shoal wrote it, the rest of "
                     "that epoch has another random order, so some samples repeat and others are missed.",
                     epoch,
                 )
+
+    @property
+    def _was_shuffled_by_releases(self) -> bool:
+        """Whether this script had shoal's order up to 0.6, and now has the framework's."""
+        has_new_order = self.order is not None and not self.overrides.adapt
+        return has_new_order and parse_loader(self._given_loader).shuffle
 
     def infer_planned_workers(self, steps_per_epoch: float) -> None:
         """Keep the schedule of a checkpoint that was planned for another number of workers."""

@@ -498,6 +498,8 @@ class ShoalTrainer(Trainer):
         counted = len(step) - step.plan.fillers
         count, processes = run.count_shares(step)
         self.current_gradient_accumulation_steps = count / processes
+        if run.is_held:  # DDP keeps the running statistics of rank 0.
+            run.fleet._session.executor.rank_zero_batches = math.ceil(count / processes)
 
         def backward(loss: Tensor, **_: Any) -> None:
             # DDP adds up each process's losses and averages the processes. shoal averages the batches.

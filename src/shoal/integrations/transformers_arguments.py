@@ -13,12 +13,13 @@ from collections.abc import Mapping
 from functools import wraps
 from typing import Any
 
+from accelerate import PartialState
 from accelerate.utils import DistributedType
 from transformers.training_args import ParallelMode, TrainingArguments
 
 from shoal._support.patches import Patch, list_active
 from shoal.errors import UsageError
-from shoal.integrations.accelerate_state import report_ranks, take_turns
+from shoal.integrations.accelerate_state import report_ranks
 from shoal.integrations.adapt import format_restart_advice, is_adapting
 from shoal.integrations.base import count_start_workers, is_launched, read_start_rank, refuse
 
@@ -56,8 +57,11 @@ def watch_arguments() -> None:
         return ParallelMode.NOT_PARALLEL if is_shoals else mode
 
     @wraps(go_first)
-    def main_process_first(*args: Any, **kwargs: Any) -> Any:
-        return take_turns() if is_launched() else go_first(*args, **kwargs)
+    def main_process_first(args: TrainingArguments, local: bool = True, desc: str = "work") -> Any:
+        if not is_launched():
+            return go_first(args, local, desc)
+        state = PartialState()
+        return state.local_main_process_first() if local else state.main_process_first()
 
     _CLASS.set(TrainingArguments, "__post_init__", finish_as_distributed)
     _CLASS.set(TrainingArguments, "parallel_mode", property(parallel_mode))

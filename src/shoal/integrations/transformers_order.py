@@ -144,11 +144,20 @@ class _DividedBatches(RankBatches):
         (sampler,) = self.samplers
         with self._as_rank(0, self.ranks):
             batches = list(sampler)
-        shares = []
-        for rank in range(self.ranks):
-            # Accelerate pads the last batch in place.
-            drawn = _DrawnBatches([*batches[:-1], *map(list, batches[-1:])])
-            drawn.batch_size = self.batch_size
-            drawn.drop_last = getattr(sampler, "drop_last", False)
-            shares.append(list(self._take_share(drawn, rank)))
-        return shares
+        # The ranks take full batches in turn. Accelerate has to see only the last ones, and the first
+        # one of each rank, with which it pads them.
+        ranks = self.ranks
+        end = (len(batches) // ranks - 1) * ranks
+        if end < ranks or any(len(batch) != self.batch_size for batch in batches[:end]):
+            return [self._list_share(batches, rank) for rank in range(ranks)]
+        edges = batches[:ranks] + batches[end:]
+        return [
+            batches[rank:end:ranks] + self._list_share(edges, rank)[1:] for rank in range(ranks)
+        ]
+
+    def _list_share(self, batches: list[Any], rank: int) -> list[Any]:
+        # Accelerate pads the last batch in place.
+        drawn = _DrawnBatches([*batches[:-1], *map(list, batches[-1:])])
+        drawn.batch_size = self.batch_size
+        drawn.drop_last = getattr(self.samplers[0], "drop_last", False)
+        return list(self._take_share(drawn, rank))
