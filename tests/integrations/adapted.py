@@ -166,6 +166,20 @@ def load_buckets(module):
     return DataLoader(take(30), batch_sampler=module.buckets)
 
 
+def load_unsized(_):
+    class Batches:
+        def __iter__(self):
+            return ([index, index + 1] for index in range(dist.get_rank(), 16, 2))
+
+    return DataLoader(take(30), batch_sampler=Batches())
+
+
+def load_stateful(_):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    return StatefulDataLoader(take(37), 4)
+
+
 def load_own_sampler(_):
     return DataLoader(take(37), 4, sampler=DistributedSampler(take(37), seed=5, drop_last=True))
 
@@ -183,6 +197,8 @@ CASES = {
     "undivided": {"load": lambda _: DataLoader(take(10), 4), **OWN},
     "shard": {"load": load_shard, **OWN},
     "buckets": {"load": load_buckets, **OWN},
+    "unsized": {"load": load_unsized, **OWN},
+    "stateful": {"load": load_stateful},
     "stream": {"load": lambda _: DataLoader(Stream(), 4), "max_steps": 8},
     "two_loaders": {
         "load": lambda _: {"a": DataLoader(take(24), 4), "b": DataLoader(take(16), 4)},

@@ -14,8 +14,8 @@ from tests.integrations.support import assert_close
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 ADAPT = "--adapt lightning --workers"
-DIVIDED = "padded steps sequential limited fraction overfit weighted own_sampler stream two_loaders"
-UNDIVIDED = "undivided shard buckets"  # with use_distributed_sampler=False
+DIVIDED = "padded steps sequential limited fraction overfit weighted own_sampler stream two_loaders stateful"
+UNDIVIDED = "undivided shard buckets unsized"  # with use_distributed_sampler=False
 
 
 class Runs:
@@ -66,7 +66,7 @@ def runs(tmp_path_factory):
         ("calm", f"{ADAPT} 2:2", cases),
         ("kills", f"{ADAPT} 2:2", "kill=2:0,6:1 padded"),
         *interrupt("limited", 2, workers=1),
-        *interrupt("weighted", 5, workers=3),
+        *interrupt("padded", 3, workers=3),
         ("ported", "--workers 2:2", "ported= even even_sequential"),
         ("fsdp", f"{ADAPT} 1", "hydra= fsdp"),
     )
@@ -87,7 +87,7 @@ def test_replacements_continue_the_first_directory(runs):
     runs.assert_equals_ddp("kills", "padded")
 
 
-@pytest.mark.parametrize("case", ["limited", "weighted"])
+@pytest.mark.parametrize("case", ["limited", "padded"])
 def test_a_resume_at_another_size_equals_ddp(runs, case):
     assert runs.codes[case] == [75, 0], runs.read_output(case)
     runs.assert_equals_ddp(case, case)

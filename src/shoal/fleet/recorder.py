@@ -124,14 +124,24 @@ class RunRecorder:
             if (text := check_range(rule, global_batch)) is not None:
                 _log.warning("%s", text)
 
-    def check_idle(self, plan: StepPlan, micro_batch: int) -> None:
+    def check_idle(self, plan: StepPlan, micro_batch: int, ddp_ranks: int = 0) -> None:
         """Warn once for each number of workers at which a full step leaves some without samples."""
         workers = plan.membership.workers
         is_full = plan.stop - plan.start == plan.global_batch
         if not plan.has_idle_workers or not is_full or workers in self._checked_workers:
             return
         self._checked_workers.add(workers)
-        if 0 in plan.membership.ranks:
+        if 0 not in plan.membership.ranks:
+            return
+        if ddp_ranks:
+            _log.warning(
+                "%d of %d workers are idle, because each step is that of torchrun with a world size of "
+                "%d. Run no more workers than that, or pass --scaling auto to let the batch follow them.",
+                workers - ddp_ranks,
+                workers,
+                ddp_ranks,
+            )
+        else:
             idle = idle_workers(plan.global_batch, micro_batch, workers)
             options = "pass a larger --global-batch"
             if workers <= plan.global_batch:

@@ -16,7 +16,7 @@ import os
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from fractions import Fraction
 from functools import cache, partial
 from importlib.util import find_spec
@@ -221,6 +221,8 @@ class TrainerRun:
         extra_steps: the framework's step count minus the fleet's. A batch may have any number of updates.
         updates: set if the script's optimizers run outside the fleet's step.
         has_started: whether the start hooks have run. No framework calls a save hook before them.
+        keeps_ranks_whole: whether a held step must not divide the batches of one rank between workers,
+            because the script updates something after each of them. Set it before :meth:`open`.
         zeroed: the positions of the parameters that have a gradient of zeros between steps.
     """
 
@@ -301,6 +303,7 @@ class TrainerRun:
         self.extra_steps = 0
         self.updates: ManualUpdates | None = None
         self.has_started = False
+        self.keeps_ranks_whole = False
         self.zeroed: set[int] = set()
         self._received: Any = None
         self._saves_as_primary = True
@@ -448,6 +451,9 @@ class TrainerRun:
             limit_steps=self._limit_steps,
             to_device=self._moves_batches,
         )
+        has_statistics = bool(self.fleet._session.executor.norm.size)
+        if self.is_held and (self.keeps_ranks_whole or has_statistics):
+            self.source.batching = replace(self.source.batching, ddp_ranks=self.planned_workers)
         if self.growth is not None:
             self.growth.local_batch = self._given_local_batch
             if self._limit_steps is not None:

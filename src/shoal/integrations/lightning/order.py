@@ -15,6 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.utils.data import (
     BatchSampler,
@@ -32,7 +33,7 @@ from shoal.data.loaders import GENERATORS, copy_sampler, count_ranks, is_permuta
 from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.default_group.registration import StartupReads
-from shoal.integrations.base import patching
+from shoal.integrations.base import count_batches, patching
 from shoal.integrations.lightning.package import (
     CombinedLoader,
     RunningStage,
@@ -58,10 +59,13 @@ class _InjectedSampler(DistributedSampler[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         drawn = None if self.sampler is None else list(self.sampler)
-        self.num_samples = len(self)
-        self.total_size = self.num_samples * self.num_replicas
-        places = super().__iter__()
-        return places if drawn is None else (drawn[place] for place in places)
+        # This is the base class's order. Every worker draws all ranks', so it lists only a rank's share.
+        count = len(self.dataset)  # pyright: ignore
+        generator = torch.Generator().manual_seed(self.seed + self.epoch)
+        order = torch.randperm(count, generator=generator) if self.shuffle else torch.arange(count)
+        padded = torch.arange(self.rank, len(self) * self.num_replicas, self.num_replicas)
+        places = order[padded % max(1, count)].tolist()
+        return iter(places) if drawn is None else (drawn[place] for place in places)
 
     def set_epoch(self, epoch: int) -> None:
         super().set_epoch(epoch)
@@ -237,14 +241,20 @@ class RankLoaders:
         dataset, offsets = _join_datasets([loader.dataset for loader in loaders])
         samplers = [loader.batch_sampler for loader in loaders]
         batches = _RankSamplers(
-            samplers, self._ranks, accumulation, self._as_rank, first.limits[0], offsets
+            samplers, self._ranks, accumulation, self._as_rank, first.limits[0], offsets, dataset
         )
         # A step is a number of batches, even if a reload changes their size.
-        usual_size = math.ceil(len(loaders[0].dataset) / self._ranks / len(loaders[0]))
-        batches.batch_size = self._batch_size = self._batch_size or batches.batch_size or usual_size
+        self._batch_size = self._batch_size or batches.batch_size or self._estimate_size(loaders[0])
+        batches.batch_size = self._batch_size
         arranged = replace_batch_sampler(loaders[0], batches)
         vars(arranged)["dataset"] = dataset
         return arranged
+
+    def _estimate_size(self, loader: Any) -> int:
+        """Return a batch's usual size, or 1 if the data or its batches have no length."""
+        batches = count_batches(loader) * self._ranks
+        samples = count_batches(loader.dataset)
+        return 1 if math.inf in (batches, samples) else max(1, math.ceil(samples / max(1, batches)))
 
 
 def _unchanged(batch: Any) -> Any:
@@ -270,6 +280,7 @@ class _RankSamplers(RankBatches):
     Args:
         samplers: each rank's batch sampler, or one that is copied for the other ranks in each epoch.
         offsets: added to each rank's indices. Empty if all have the same data set.
+        dataset: what a copy of a sampler shares with it.
     """
 
     def __init__(
@@ -280,11 +291,13 @@ class _RankSamplers(RankBatches):
         as_rank: AsRank,
         limit: float,
         offsets: Sequence[int],
+        dataset: Any,
     ) -> None:
         super().__init__(samplers, accumulation, as_rank)
         self.ranks = ranks
         self._limit = None if limit == math.inf else int(limit)
         self._offsets = offsets
+        self._dataset = dataset
         self._attributes = self._read_attributes()
 
     def set_epoch(self, epoch: int) -> None:
@@ -313,7 +326,7 @@ class _RankSamplers(RankBatches):
         if len(self.samplers) > 1:
             return self.samplers[rank]
         return _assign_rank(
-            copy_sampler(self.samplers[0], None) if rank else self.samplers[0], rank
+            copy_sampler(self.samplers[0], self._dataset) if rank else self.samplers[0], rank
         )
 
     def _draw_shares(self) -> list[list[Any]]:
@@ -404,7 +417,7 @@ class _RankStream(IterableDataset[Any]):
             attributes["dataset"] = _assign_rank(dataset, rank)
         elif loader is first:
             sampler = _find_index_sampler(loader)
-            sampler = _assign_rank(copy_sampler(sampler, None) if rank else sampler, rank)
+            sampler = _assign_rank(copy_sampler(sampler, loader.dataset) if rank else sampler, rank)
             attributes["sampler" if loader.batch_sampler is None else "batch_sampler"] = sampler
         _set_epoch(getattr(other.batch_sampler, "sampler", other.sampler), self.epoch)
         return other

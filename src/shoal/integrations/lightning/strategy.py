@@ -438,7 +438,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         """
         if self._rank_loaders is not None and self._loading is not None:
             dataloader = self._rank_loaders.prepare(dataloader)
-            if isinstance(dataloader, DataLoader):
+            is_stateful = hasattr(dataloader, "state_dict")  # Such a loader uses its own iterator.
+            if isinstance(dataloader, DataLoader) and not is_stateful:
                 # Lightning starts a pass that it does not use, which would advance the generators.
                 self._loading.enter_context(patching(dataloader, _get_iterator=lambda: iter(())))
             return dataloader
@@ -513,6 +514,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             }
         )
         run.framework_trainer = trainer
+        run.keeps_ranks_whole = True  # Hooks run after each batch, and see its index.
         if (steps := run.overrides.max_steps) is not None:
             fit_loop.epoch_loop.max_steps = steps
             is_sized = run.epoch_batches < math.inf
