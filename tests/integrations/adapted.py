@@ -177,6 +177,7 @@ def load_unsized(_):
 def load_stateful(_):
     from torchdata.stateful_dataloader import StatefulDataLoader
 
+    warnings.filterwarnings("ignore", "'set_vital' is deprecated")
     return StatefulDataLoader(take(37), 4)
 
 
@@ -197,7 +198,7 @@ CASES = {
     "undivided": {"load": lambda _: DataLoader(take(10), 4), **OWN},
     "shard": {"load": load_shard, **OWN},
     "buckets": {"load": load_buckets, **OWN},
-    "unsized": {"load": load_unsized, **OWN},
+    "unsized": {"load": load_unsized, "max_steps": 8, **OWN},
     "stateful": {"load": load_stateful},
     "stream": {"load": lambda _: DataLoader(Stream(), 4), "max_steps": 8},
     "two_loaders": {

@@ -31,7 +31,7 @@ def server():
 def run(tmp_path, server):
     """Run ``shoal run`` in a folder, and return its output. Without --adapt, the script uses torch's DDP."""
 
-    def run(folder, *arguments, stop=None, exit_code=0):
+    def run(folder, *arguments, stop=None, exit_code=0, warnings=0):
         directory = tmp_path / folder
         directory.mkdir(exist_ok=True)
         (directory / "stop").unlink(missing_ok=True)
@@ -53,7 +53,7 @@ def run(tmp_path, server):
             process.kill()
         output = (directory / "output.txt").read_text()
         assert process.poll() == exit_code, output
-        assert "shoal warning" not in output
+        assert output.count("shoal warning") == warnings, output
         return output
 
     return run
@@ -70,7 +70,9 @@ def test_resumes_at_other_sizes_have_the_result_of_ddp(run, tmp_path, case):
     assert "Restart mode" in run("ddp", "--workers", "2", SCRIPT, case)
     run("shoal", *ADAPT, "--run-dir", "run", SCRIPT, case, stop=2, exit_code=75)
     resume = ["--resume", "--run-dir", "run", "--workers"]
-    run("shoal", *resume, "3", SCRIPT, case, stop=7, exit_code=75)
+    is_idle = case == "own_loader"  # Its BatchNorm needs all batches of rank 0 on one worker.
+    output = run("shoal", *resume, "3", SCRIPT, case, stop=7, exit_code=75, warnings=int(is_idle))
+    assert ("1 of 3 workers are idle" in output) == is_idle
     run("shoal", *resume, "1", SCRIPT, case)
     assert_close(read_result(tmp_path / "shoal"), read_result(tmp_path / "ddp"))
     summary = json.loads((tmp_path / "shoal/run/summary.json").read_text())

@@ -135,7 +135,8 @@ def main(case, *options):
     config = LlamaConfig(vocab_size=16, num_attention_heads=1, initializer_range=0.3, **sizes)
     kind = {"own_loader": OwnLoaderTrainer, "regrouping": RegroupingTrainer}.get(case, Trainer)
     model = LlamaForCausalLM(config)
-    model.model.norm = Normalization(8)
+    if case == "own_loader":
+        model.model.norm = Normalization(8)
     trainer = kind(model, args, train_dataset=make_data(), callbacks=[Kill])
     dist.barrier()
     Path("trained").touch()
