@@ -88,9 +88,11 @@ def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_
     )
     assert "makes 2 workers" in output
     run("shoal", *options, "--resume", SCRIPT, "dated")
-    checkpoints = list(tmp_path.glob("shoal/out/*/checkpoint-*"))
-    assert len(checkpoints) == 7 and len({path.parent for path in checkpoints}) == 1
-    assert len(list(tmp_path.glob("shoal/out/*"))) == 5
+    directories = list(tmp_path.glob("shoal/out/*"))
+    (first,) = {path.resolve() for path in directories}
+    assert len(directories) == 5 and len(list(first.glob("checkpoint-*"))) == 7
+    assert (first / "final").exists()
+    assert len(list(tmp_path.glob("shoal/run/other_versions/*/arguments.txt"))) == 4
 
 
 def test_the_end_runs_again_if_rank_zero_was_not_replaced_in_time(run, tmp_path):

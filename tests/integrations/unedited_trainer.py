@@ -118,6 +118,8 @@ def main(case, *options):
     )
     args.warmup_steps = 2 * args.world_size  # Tools derive their settings from the world size.
     state = PartialState()
+    own_directory = Path(args.output_dir)
+    assert args.parallel_mode.value == "distributed"
     assert args.distributed_state.distributed_type == "MULTI_CPU"  # TRL's device map depends on it.
     ranks = {args.process_index, state.process_index, dist.get_rank()}
     assert len(ranks) == 1 and args.world_size == state.num_processes == dist.get_world_size() == 2
@@ -129,7 +131,8 @@ def main(case, *options):
     if case == "dated":  # All of its workers take part, also after the resume.
         with state.split_between_processes(torch.eye(3), apply_padding=True) as rows:
             assert rows.tolist() == torch.eye(3)[[[0, 1], [2, 2]][state.process_index]].tolist()
-        os.makedirs(args.output_dir)
+        own_directory.mkdir(parents=True)
+        (own_directory / "arguments.txt").write_text(case)
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
     config = LlamaConfig(vocab_size=16, num_attention_heads=1, initializer_range=0.3, **sizes)
@@ -144,6 +147,7 @@ def main(case, *options):
     if first_rank == 0:
         Path("saved-by-rank-0").write_text(str(trainer.state.global_step))
     if PartialState().is_main_process:
+        (own_directory / "final").touch()
         rows = [row for row in trainer.state.log_history if "loss" in row]
         assert all(row["is_from_rank_zero"] for row in rows)
         losses = [row["loss"] for row in rows]

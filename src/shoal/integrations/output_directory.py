@@ -9,14 +9,20 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 import sys
+import tempfile
+import time
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from shoal.integrations.adapt import is_adapting
+from shoal.integrations.base import taking_turns
 
 _MAX_CONFIGURATION_BYTES = 1 << 16
+# A script may create its directory before it imports its framework, and so this module.
+_SET_UP_AT = time.time() - 60
 
 
 def identify_command() -> str | None:
@@ -46,3 +52,38 @@ def is_run_directory(directory: str | None, command: str | None) -> bool:
     """
     is_same_command = command is not None and command == identify_command()
     return is_same_command and directory is not None and os.path.isdir(directory)
+
+
+def link_to_run_directory(own: str, first: str) -> None:
+    """Turn this worker's directory into a link to the run's, since a tool also keeps paths of its own.
+
+    What its set-up has written moves into ``first``, or to the run's ``other_versions`` if the name is
+    taken. A directory with older files is the user's, and stays as it is.
+    """
+    directory, target = Path(os.path.abspath(own)), Path(first).resolve()
+    with taking_turns(), suppress(OSError):  # The trainer's own files go to `first` in any case.
+        is_nested = target.is_relative_to(directory.resolve()) or directory.is_relative_to(target)
+        if directory.is_symlink() or is_nested:
+            return
+        if directory.exists():
+            if any(path.lstat().st_mtime < _SET_UP_AT for path in directory.rglob("*")):
+                return
+            _move_entries(directory, target)
+            directory.rmdir()
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        directory.symlink_to(os.path.relpath(target, directory.parent.resolve()))
+
+
+def _move_entries(directory: Path, target: Path) -> None:
+    taken = []
+    for entry in list(directory.iterdir()):
+        if os.path.lexists(target / entry.name):
+            taken.append(entry)
+        else:
+            shutil.move(entry, target)
+    if taken:
+        versions = Path(os.environ["SHOAL_RUN_DIR"], "other_versions")
+        versions.mkdir(exist_ok=True)
+        kept = tempfile.mkdtemp(prefix=f"{directory.name}-", dir=versions)
+        for entry in taken:
+            shutil.move(entry, kept)

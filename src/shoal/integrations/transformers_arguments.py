@@ -53,8 +53,11 @@ def watch_arguments() -> None:
 
     def parallel_mode(args: TrainingArguments) -> ParallelMode:
         mode = read_mode(args)
-        is_shoals = mode is ParallelMode.DISTRIBUTED and is_launched()
-        return ParallelMode.NOT_PARALLEL if is_shoals else mode
+        if mode is not ParallelMode.DISTRIBUTED or not is_launched():
+            return mode
+        # A tool chooses defaults by it, such as dataloader_drop_last. A ported script has no group.
+        is_set_up = is_adapting() and not vars(args.distributed_state).get("has_trainer")
+        return mode if is_set_up else ParallelMode.NOT_PARALLEL
 
     @wraps(go_first)
     def main_process_first(args: TrainingArguments, local: bool = True, desc: str = "work") -> Any:
@@ -94,6 +97,7 @@ def claim_arguments(args: TrainingArguments) -> None:
     vars(state).update(
         process_index=rank, local_process_index=rank, num_processes=count_start_workers()
     )
+    vars(state)["has_trainer"] = True
     _STATE.set(args, "distributed_state", state)
 
 
@@ -162,7 +166,8 @@ def check_arguments(args: TrainingArguments) -> None:
                 "Remove it, and divide the batch size by the number of workers.",
             ),
             "DataParallel, torchrun or accelerate launch": (
-                args.n_gpu > 1 or args.parallel_mode.value == "distributed",
+                args.n_gpu > 1
+                or (args.parallel_mode is ParallelMode.DISTRIBUTED and not is_launched()),
                 "Start the script with `shoal run`.",
             ),
         },

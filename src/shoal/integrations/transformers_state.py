@@ -27,8 +27,13 @@ from shoal._support.bucket import URL_VARIABLE
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
+from shoal.integrations.adapt import is_adapting
 from shoal.integrations.base import keeping_weights, patching
-from shoal.integrations.output_directory import identify_command, is_run_directory
+from shoal.integrations.output_directory import (
+    identify_command,
+    is_run_directory,
+    link_to_run_directory,
+)
 from shoal.integrations.rank_entries import SaveHooks
 
 _log = logging.getLogger(__name__)
@@ -149,7 +154,9 @@ class TransformersState:
         vars(trainer.state).update(state_dict["state"])
         vars(trainer).update(state_dict["totals"])
         origin = state_dict.get("output_dir")
-        if is_run_directory(origin, state_dict.get("command")):
+        if origin and is_run_directory(origin, state_dict.get("command")):
+            if is_adapting() and trainer.args.output_dir != origin:
+                link_to_run_directory(trainer.args.output_dir, origin)
             trainer.args.output_dir = origin
         trainer.state.best_model_checkpoint = self._relocate(
             trainer.state.best_model_checkpoint, origin
