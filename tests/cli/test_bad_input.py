@@ -49,7 +49,12 @@ def test_usage_error_in_the_loop(tmp_path: Path, mistake: str, expected_text: st
     line = text.splitlines()[-1]
     assert line.startswith("shoal: ") and expected_text in line, text
     assert text.count(line) <= 2, "the primary's output, and standard error"
-    assert not list(tmp_path.iterdir()), "nothing was written"
+    # If the first worker exits before the second has its state, that one logs it, and the logs are kept.
+    logs = list(tmp_path.glob("runs/*/logs/failed-start-*"))
+    if any("Rendezvous failed" in log.read_text() for log in logs):
+        assert sorted(path for path in tmp_path.rglob("*") if path.is_file()) == sorted(logs)
+    else:
+        assert not list(tmp_path.iterdir()), "nothing was written"
 
 
 def test_reversed_worker_range(tmp_path: Path) -> None:
