@@ -87,7 +87,7 @@ test-oldest: install
 	$(BIN)/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/oldest \
 		transformers==5.6.0 accelerate==1.11.0 tokenizers==0.22.2 huggingface_hub==1.33.0
 	PYTHONPATH=$(VENV)/oldest $(BIN)/python -m pytest tests/integrations/test_transformers.py \
-		-m "not processes" -k "not stream and not all_workers and not survives"
+		-p no:huggingface_hub -m "not processes" -k "not stream and not all_workers and not survives"
 
 # These tests cover the code that reads frames, bytecode or reference counts, forks, or adds audit hooks.
 INTERPRETER_TESTS := tests/_support/test_heap.py tests/_support/test_rank_reads.py \

@@ -94,7 +94,10 @@ class AdaptGuard:
         return self._is_watching and self._framework not in self._created
 
     def install(self) -> None:
-        self._check_launch(find_launch([sys.executable, *RunCommand.from_environment().program]))
+        own = find_launch([sys.executable, *RunCommand.from_environment().program])
+        # The worker's own program may be a launcher. A module that trains is what it should be.
+        if own is not None and own.launcher != other_launchers.INTERPRETER:
+            self._check_launch(own)
         on_init.append(self.close)
         _start_listeners.append(self._check_start)
         _add_audit_hook()
