@@ -83,11 +83,14 @@ test-versions: install
 		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/torch-packages $(PYTEST) --suite fast; done
 
 # Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.
+OLDEST_VENV := $(VENV)/oldest-transformers
 test-oldest: install
-	$(BIN)/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/oldest \
-		transformers==5.6.0 accelerate==1.11.0 tokenizers==0.22.2 huggingface_hub==1.33.0
-	PYTHONPATH=$(VENV)/oldest $(BIN)/python -m pytest tests/integrations/test_transformers.py \
-		-p no:huggingface_hub -m "not processes" -k "not stream and not all_workers and not survives"
+	$(BIN)/python -m venv --without-pip $(OLDEST_VENV)
+	$(BIN)/python -m pip --python $(OLDEST_VENV)/bin/python install --quiet --no-compile --no-deps --constraint constraints.txt torch
+	$(BIN)/uv pip install --quiet --python $(OLDEST_VENV) transformers==5.6.0 accelerate==1.11.0 \
+		--editable '.[transformers,report]' pytest pytest-timeout pytest-xdist hypothesis
+	$(OLDEST_VENV)/bin/python -m pytest tests/integrations/test_transformers.py \
+		-m "not processes" -k "not stream and not all_workers and not survives"
 
 # These tests cover the code that reads frames, bytecode or reference counts, forks, or adds audit hooks.
 INTERPRETER_TESTS := tests/_support/test_heap.py tests/_support/test_rank_reads.py \

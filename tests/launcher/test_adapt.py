@@ -421,8 +421,11 @@ def test_only_a_trainer_that_the_option_accepts_is_adaptable():
         assert RunningTrainer("transformers", trainer).is_adaptable == (attribute is None)
 
 
-def test_the_module_that_a_wrapper_would_start_is_accepted_as_the_program(enter_worker, frameworks):
-    enter_worker("shoal run --adapt transformers -m swift.cli.sft --model m")
-    assert RunCommand.from_environment().program[:2] == ["-m", "swift.cli.sft"]
+def test_the_module_that_a_wrapper_would_start_is_accepted_as_the_program(
+    enter_worker, frameworks, monkeypatch
+):
+    enter_worker()
+    command = RunCommand(program=["-m", "swift.cli.sft", "--model", "m"])
+    monkeypatch.setenv(adapt.COMMAND_VARIABLE, command.to_json())
     with require_adapter():
         frameworks.transformers()
