@@ -40,5 +40,18 @@ def report_readiness(module):
     module.TrainerRun.join = report_and_join
 
 
+def wait_for_gloo(module):
+    """torch can deadlock if a group ends while Gloo's thread still frees the last collective's tensors."""
+    destroy = module.destroy_process_group
+
+    def wait_and_destroy(*args, **kwargs):
+        time.sleep(1)
+        return destroy(*args, **kwargs)
+
+    module.destroy_process_group = wait_and_destroy
+
+
+if "TORCHELASTIC_ERROR_FILE" in os.environ:  # a worker of torchrun
+    after_import("torch.distributed", wait_for_gloo)
 after_import("transformers.trainer_callback", wait_at_each_step)
 after_import("shoal.integrations.base", report_readiness)
