@@ -33,9 +33,8 @@ def identify_command() -> str | None:
 @cache
 def _digest_command(pid: int) -> str:
     if not is_adapting():
-        return os.environ.get("MASTER_PORT", "") + repr(
-            sys.argv[1:]
-        )  # Each launch has its own port.
+        # Each launch has its own port, so a resume counts as another command.
+        return os.environ.get("MASTER_PORT", "") + repr(sys.argv[1:])
     digest = hashlib.sha256(repr(sys.argv[1:]).encode())
     for argument in sys.argv[1:]:  # A configuration file is a part of the command.
         path = Path(argument.rpartition("=")[2])
