@@ -38,7 +38,10 @@ BatchPolicyOption = Annotated[
     typer.Option(
         "--batch-policy",
         metavar="POLICY",
-        help="Use this policy instead of the script's: proportional, capped:N, constant:N or growing:N.",
+        help=(
+            "Use this policy instead of the script's: split:N, proportional, capped:N, constant:N or "
+            "growing:N. Under split:N the global batch stays N, and the present workers split it evenly."
+        ),
         rich_help_panel=TRAINING_SETTINGS,
     ),
 ]

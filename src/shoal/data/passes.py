@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
@@ -18,8 +18,19 @@ from shoal.data.randomness import SampleRandomness
 _INDICES, _BATCH = range(2)
 # Seeding is slow, so a sampler draws this many batches at a time.
 _BATCHES_PER_SEED = 256
-_Task = tuple[int, int, Any]
-"""A pass's seed, a batch's number, and its indices."""
+
+
+class Task(NamedTuple):
+    """A pass's seed, a batch's number, and its indices.
+
+    Attributes:
+        position: that of the first sample in the pass, if each sample is seeded by itself.
+    """
+
+    seed: int
+    number: int
+    indices: Any
+    position: int | None = None
 
 
 class PassReader:
@@ -47,10 +58,17 @@ class PassReader:
         values = [loader.generator, *(v for owner in self.owners for v in vars(owner).values())]
         own = (v for v in values if type(v) in GENERATORS and v not in GLOBAL_GENERATORS)
         self.generators = list(dict.fromkeys(own))
+        # Drawing ahead would leave the sampler's own generator in another state than torch does.
+        self._batches_per_seed = 1 if self.generators else _BATCHES_PER_SEED
         self.order_checksum = 0
         self._tasks = _Tasks()
         self._process_seeds = torch.Generator()
         self._task_loader: DataLoader[Any] | None = None
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the batches of the last :meth:`read` are no longer this worker's."""
+        return False
 
     def read_numbers(self) -> list[dict[str, Any]]:
         """Return the owners' plain numbers, such as ``epoch``."""
@@ -74,7 +92,7 @@ class PassReader:
         """Return the batches from number ``start`` on."""
         loader = self._loader
         if self._is_stream or self._iterate is not vars(DataLoader)["__iter__"]:
-            batches = _draw_seeded(lambda: self._iterate(loader), seed, 1)
+            batches = _iterate_seeded(lambda: self._iterate(loader), seed, 1)
             return itertools.islice(batches, start, None)
         if loader.generator is not None and (is_first_pass or not loader.persistent_workers):
             # torch draws its processes' seed here, and the sampler may share the generator.
@@ -85,16 +103,13 @@ class PassReader:
         self._process_seeds.manual_seed(seed)
         return iter(self._task_loader)
 
-    def _list_tasks(self, seed: int) -> Iterator[_Task]:
+    def _list_tasks(self, seed: int) -> Iterator[Task]:
         loader = self._loader
         sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-        # Drawing ahead would leave the sampler's own generator in another state than torch does.
-        count = 1 if self.generators else _BATCHES_PER_SEED
-        copies = (copy.copy(each) for each in _defer(sampler))  # A sampler may reuse its list.
-        for number, indices in enumerate(_draw_seeded(lambda: copies, seed, count)):
+        for number, indices in enumerate(draw_seeded(sampler, seed, self._batches_per_seed)):
             if not number:
                 self.order_checksum = checksum(indices)
-            yield seed, number, indices
+            yield Task(seed, number, indices)
 
     def _build_task_loader(self) -> DataLoader[Any]:
         loader = self._loader
@@ -115,12 +130,12 @@ class PassReader:
         )
 
 
-def _defer(sampler: Any) -> Iterator[Any]:
-    """Call ``iter`` only at the first draw, when the generators are seeded."""
-    yield from sampler
+def draw_seeded(sampler: Any, seed: int, count: int) -> Iterator[Any]:
+    """Yield a sampler's items, and seed the global generators before every ``count`` of them."""
+    return _iterate_seeded(lambda: map(copy.copy, sampler), seed, count)  # It may reuse its list.
 
 
-def _draw_seeded(start: Callable[[], Iterator[Any]], seed: int, count: int) -> Iterator[Any]:
+def _iterate_seeded(start: Callable[[], Iterator[Any]], seed: int, count: int) -> Iterator[Any]:
     iterator = None
     for number in itertools.count():
         with SampleRandomness(seed, _INDICES) as randomness:
@@ -137,9 +152,9 @@ class _Tasks:
     """A sampler whose items are replaced for each pass, so that persistent processes stay."""
 
     def __init__(self) -> None:
-        self.pending: Iterator[_Task] = iter(())
+        self.pending: Iterator[Task] = iter(())
 
-    def __iter__(self) -> Iterator[_Task]:
+    def __iter__(self) -> Iterator[Task]:
         return self.pending
 
 
@@ -152,9 +167,15 @@ class _Batches(Dataset[Any]):
         self._collate = loader.collate_fn
         self._is_batched = loader.batch_sampler is not None
 
-    def __getitem__(self, index: _Task) -> Any:
-        seed, number, indices = index
+    def __getitem__(self, index: Task) -> Any:
+        seed, number, indices, position = index
         with SampleRandomness(seed, _BATCH) as randomness:
+            if position is not None:
+                samples = []
+                for place, each in enumerate(indices, position):
+                    randomness.at(place)
+                    samples.append(self.dataset[each])
+                return self._collate(samples)
             randomness.at(number)
             if not self._is_batched:
                 return self._collate(self.dataset[indices])

@@ -14,7 +14,7 @@ import pickle
 import signal
 import traceback
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
@@ -40,11 +40,16 @@ NOTHING: Span = (0, 0)
 
 @dataclass(frozen=True)
 class InterleavedStep:
-    """A step at offsets ``start`` to ``stop`` of an epoch, in a run with ``parts`` micro-batches per step."""
+    """A step at offsets ``start`` to ``stop`` of an epoch, in a run with ``parts`` micro-batches per step.
+
+    Attributes:
+        pass_samples: If not 0, the step consists of passes of this size, each with ``parts`` of its own.
+    """
 
     start: int
     stop: int
     parts: int
+    pass_samples: int = 0
 
     def find_step(self, offset: int, epoch_samples: int) -> InterleavedStep:
         """Return the step that has ``offset``: this one, or a later one if their size stays the same."""
@@ -52,12 +57,14 @@ class InterleavedStep:
             return self
         size = self.stop - self.start
         start = offset - (offset - self.start) % size
-        return InterleavedStep(start, min(start + size, epoch_samples), self.parts)
+        return replace(self, start=start, stop=min(start + size, epoch_samples))
 
     def select(self, indices: Indices, start: int, stop: int) -> Indices:
         """Return the micro-batch at these offsets, from the epoch's ``indices``."""
-        order = _deal(self.stop - self.start, self.parts)
-        return indices[self.start + order[start - self.start : stop - self.start]]
+        size = self.pass_samples or self.stop - self.start
+        first = start - (start - self.start) % size
+        order = _deal(min(size, self.stop - first), self.parts)
+        return indices[first + order[start - first : stop - first]]
 
 
 @lru_cache(maxsize=8)

@@ -1,7 +1,8 @@
 """Split a step into micro-batches and assign them to ranks.
 
-The split ignores the number of workers. With a constant global batch, a step therefore has the same
-micro-batches in a fleet of any size, and only the order of summation differs.
+The micro-batches of :func:`shares` ignore the number of workers. With a constant global batch, a step
+therefore has the same ones in a fleet of any size, and only the order of summation differs. Those of
+:func:`split_passes` grow as the workers become fewer.
 """
 
 from __future__ import annotations
@@ -54,6 +55,25 @@ def share(samples: int, micro_batch: int, workers: int, rank: int) -> list[Micro
     if not 0 <= rank < workers:
         raise ValueError(f"rank must be between 0 and {workers - 1}, got {rank}.")
     return _assign(samples, micro_batch, workers, rank)
+
+
+def split_passes(samples: int, pass_samples: int, workers: int) -> list[list[MicroBatch]]:
+    """Cut a step into passes of ``pass_samples``, and return each rank's part of every pass.
+
+    The parts of a pass differ by at most one sample, with lower ranks getting more. Empty ones are left out.
+
+    Example:
+        >>> [[len(m) for m in share] for share in split_passes(10, 8, 3)]
+        [[3, 1], [3, 1], [2]]
+    """
+    _check(samples, pass_samples, workers)
+    assigned: list[list[MicroBatch]] = [[] for _ in range(workers)]
+    for first in range(0, samples, pass_samples):
+        each, extra = divmod(min(pass_samples, samples - first), workers)
+        for rank in range(workers if each else extra):
+            start = first + rank * each + min(rank, extra)
+            assigned[rank].append(MicroBatch(start, start + each + (rank < extra)))
+    return assigned
 
 
 def _assign(samples: int, micro_batch: int, workers: int, rank: int) -> list[MicroBatch]:

@@ -124,7 +124,7 @@ class RunRecorder:
             if (text := check_range(rule, global_batch)) is not None:
                 _log.warning("%s", text)
 
-    def check_idle(self, plan: StepPlan, micro_batch: int, ddp_ranks: int = 0) -> None:
+    def check_idle(self, plan: StepPlan, batching: Batching) -> None:
         """Warn once for each number of workers at which a full step leaves some without samples."""
         workers = plan.membership.workers
         is_full = plan.stop - plan.start == plan.global_batch
@@ -133,7 +133,16 @@ class RunRecorder:
         self._checked_workers.add(workers)
         if 0 not in plan.membership.ranks:
             return
-        if ddp_ranks:
+        micro_batch, ddp_ranks = batching.micro_batch, batching.ddp_ranks
+        if batching.is_split:
+            _log.warning(
+                "%d of %d workers get no samples, because a pass has only %d. Run no more workers than "
+                "that, or split a larger batch.",
+                workers - batching.pass_samples,
+                workers,
+                batching.pass_samples,
+            )
+        elif ddp_ranks:
             _log.warning(
                 "%d of %d workers are idle, because each step is that of torchrun with a world size of "
                 "%d. Run no more workers than that, or pass --scaling auto to let the batch follow them.",

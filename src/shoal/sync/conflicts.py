@@ -40,6 +40,7 @@ class Feature(enum.Enum):
     DETERMINISTIC = "deterministic=True"
     SYNC_BATCH_NORM = "batch_norm='sync'"
     ADVISED = "batch_policy='advised'"
+    SPLIT = "the batch policy split:N"
     GROWING = "a growing batch"
     OWN_ORDER = "a sampler, a stream or shuffle=False"
     UNFREEZING = "unfreezing a parameter that was frozen at shoal.init"

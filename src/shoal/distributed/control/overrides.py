@@ -25,7 +25,7 @@ class RunOverrides:
         global_batch: a constant global batch, in place of the batch policy. The scaling rule follows it.
         batch_growth: the shares of the run's samples at which the batch doubles, up to ``global_batch``.
             Unlike None, an empty tuple also ends the growth of a resumed run.
-        batch_policy: one that follows the workers, ``proportional`` or ``capped:N``, in place of the script's.
+        batch_policy: ``split:N``, ``proportional`` or ``capped:N``, in place of the script's.
         scaling: ``RULE`` or ``RULE:BATCH``, in place of the script's scaling rule; see :func:`parse_scaling`.
         lr_factor: multiplies every learning rate, on top of schedules and the scaling rule.
         seed: the seed of ``shoal.init``, and the start seed.

@@ -68,6 +68,9 @@ class BatchSource:
         self.limit_steps = None if limit_steps is None else check_count("limit_steps", limit_steps)
         # An epoch has a multiple of this many samples.
         self.multiple = (settings.batch_size or local) if settings.drop_last else 1
+        if self.batching.is_split:
+            _check_split(self.batching, settings)
+            self.multiple = self.batching.pass_samples if settings.drop_last else 1
         self._drops_last = settings.drop_last or settings.drops_uneven_samples
         self._batches_per_step = 1
         self._follows_ddp = False
@@ -170,7 +173,7 @@ class BatchSource:
             left = len(sampler) - drawn if isinstance(sampler, Sized) else None
         else:
             length = self.reader.length if settings.replayable else None
-            left = length and -(-self._trim(length - offset, workers) // batching.micro_batch)
+            left = length and self._count_micro_batches(length - offset, workers)
         per_step = batching.count_micro_batches(workers)
         if is_limited and self.limit_steps and (left is not None or not settings.replayable):
             left = min(left or MAX_SAMPLES, (self.limit_steps - earlier_steps) * per_step)
@@ -180,6 +183,13 @@ class BatchSource:
         if counts_steps:
             return earlier_steps + steps + bool(rest)
         return (earlier_steps + steps) * -(-per_step // workers) + -(-rest // workers)
+
+    def _count_micro_batches(self, samples: int, workers: int) -> int:
+        """Count all workers' micro-batches in an epoch's last ``samples``."""
+        batching, kept = self.batching, self._trim(samples, workers)
+        if batching.is_split:
+            return -(-kept // batching.pass_samples) * workers
+        return -(-kept // batching.micro_batch)
 
     def count_earlier_batches(self, workers: int) -> int:
         """Count the first worker's micro-batches in the committed steps of this epoch."""
@@ -275,7 +285,9 @@ class BatchSource:
                 Those ranks would drop a step that lacks one, and ``len(loader)`` omits it.
         """
         settings = self.reader.settings
-        if settings.drop_last:
+        if settings.drop_last and self.batching.is_split:
+            self._batches_per_step = self.batching.passes
+        elif settings.drop_last:
             self._batches_per_step = max(1, self.batching.local_batch // self.multiple)
             self._follows_ddp = follows_ddp and settings.is_split_by_rank and self._can_resize
 
@@ -284,6 +296,10 @@ class BatchSource:
             return math.gcd(self.multiple, self._growth.policy.batches[0])
         if not self._drops_last:
             return self.multiple
+        if self.batching.is_split and self.reader.settings.drop_last:
+            return self.multiple * self._batches_per_step
+        if self.batching.is_split:  # Only the sampler drops samples.
+            return self.reader.settings.sampler_ranks
         batches, rest = divmod(self.batching.global_batch(workers), self.batching.local_batch)
         if rest or not self._follows_ddp:
             batches = count_full_batches(self.batching.policy, workers)
@@ -518,6 +534,22 @@ class EpochBatches(Iterator[Any]):
         if (count := self._count()) is None:
             raise TypeError("fleet.batches() has no len(), because its stream or sampler has none.")
         return count
+
+
+def _check_split(batching: Batching, settings: LoaderSettings) -> None:
+    """Refuse data and sizes that the workers cannot split."""
+    samples = batching.global_batch(1)
+    if settings.is_prebatched:
+        maker = "a batch sampler" if settings.samples_batches else "batch_size=None"
+        raise UsageError(
+            f"split:{samples} cannot divide the batches of a DataLoader with {maker}. Pass --global-batch "
+            f"{samples} instead, under which the workers share whole batches."
+        )
+    if samples % batching.passes:
+        raise UsageError(
+            f"A step has {batching.passes} passes, which do not divide split:{samples}. Use a multiple of "
+            f"{batching.passes}, such as {batching.local_batch} times the usual number of workers."
+        )
 
 
 def _resolve_batch_sizes(

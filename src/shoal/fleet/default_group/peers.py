@@ -145,6 +145,8 @@ class FleetPeers:
         self.session = loop.session
         # An adapter sets this for code that runs on one worker, or on all with the same data.
         self.is_local: Callable[[], bool] = lambda: False
+        self.on_collective: Callable[[str], None] = lambda call: None
+        self.on_size_read: Callable[[], None] = lambda: None
         self._required_token: str | None = None
         self.replica_exchanges = (
             0  # The script's calls between steps that :meth:`run_exchange` has made.
@@ -198,6 +200,7 @@ class FleetPeers:
         return names.index(membership.names[rank]), len(names)
 
     def gather(self, call: str, payload: bytes) -> list[bytes]:
+        self.on_collective(call)
         session, size = self.session, self.position()[1]
         if session.member.is_alone or self.is_local():
             self._warn_if_partial(call, size)
@@ -232,6 +235,7 @@ class FleetPeers:
         return self._loop.step
 
     def sum(self, call: str, tensor: Tensor) -> Tensor | None:
+        self.on_collective(call)
         collectives = (
             None if self.session.member.is_alone or self.is_local() else self._open_collectives()
         )

@@ -139,7 +139,10 @@ class EpochLength:
 
     def _find_changed_length(self, step: _OpenStep) -> int | None:
         """Return the epoch's batches, if the loader was made for the starting size and has another number."""
-        ranks = step.source.reader.settings.sampler_ranks
+        ranks, batching = step.source.reader.settings.sampler_ranks, step.source.batching
+        if batching.is_split:  # The length is the same at every size.
+            fits_loader = batching.pass_samples == ranks * batching.micro_batch
+            return None if fits_loader else self._predict(step, is_limited=False)
         if ranks != self._start_workers():
             return None
         count = self._predict(step, is_limited=False)
@@ -184,7 +187,7 @@ class EpochLength:
     def _advise_on_batch(self, step: _OpenStep) -> str:
         """A plain loop with a constant global batch has the same number of batches at any size."""
         batching = step.source.batching
-        if not self._counts_steps() or batching.policy.name == "constant":
+        if not self._counts_steps() or batching.policy.name in ("constant", "split"):
             return ""
         batch = batching.global_batch(self._start_workers())
         if batch != self._session.executor.scaling.first_batch:

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal._support import dtensors
-from shoal._support.tensors import is_dense
+from shoal._support.tensors import is_dense, states_equal
 from shoal._support.torch_internals import non_persistent_names, own_buffers, version_of
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.recovery.worker_state import WorkerState
@@ -385,6 +385,12 @@ class Rollback:
         self._whole = self._progress.step, {**state, "numbers": numbers}
         if with_rates_of is not None:
             self._rates.hold(with_rates_of)
+
+    def has_changed(self, part: Part) -> bool:
+        """Whether :meth:`undo_repeat` would take back a change of this part."""
+        if self._whole is None or not self.is_pending or part.name not in self._whole[1]["parts"]:
+            return False
+        return not states_equal(part.save(), dtensors.unpack(self._whole[1]["parts"][part.name]))
 
     def keep_rank_changes(self) -> None:
         """Take the per-rank parts out of that copy, because only the other ranks have run the code."""

@@ -1,4 +1,6 @@
-"""The part of a registered ``DataLoader``, which the script draws from itself. It belongs to a rank.
+"""The part of a registered ``DataLoader``, which the script draws from itself.
+
+It belongs to a rank, unless the run splits its batch. All workers then have one position.
 
 The position is in the part, and the script's iterator only refers to it. So loading the part moves that
 iterator, and takes back an ``iter(loader)`` in code that is repeated.
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import weakref
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -22,6 +25,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from shoal._support.patches import Patch
 from shoal.data.loaders import LoaderSettings
 from shoal.data.passes import PassReader
+from shoal.data.randomness import sample_seed
+from shoal.data.split_passes import SplitPassReader, SplitShare, find_split_obstacle
 from shoal.errors import UsageError
 from shoal.fleet.state.progress import TrainingProgress
 
@@ -82,6 +87,7 @@ class LoaderState:
     Args:
         is_in_epoch: whether the script is in the body of its loop over the epochs.
         is_in_step: whether it is in the body of its loop over the batches.
+        find_share: returns this worker's part of each batch, if the workers split them.
     """
 
     def __init__(
@@ -92,6 +98,7 @@ class LoaderState:
         *,
         is_in_epoch: Callable[[], bool],
         is_in_step: Callable[[], bool],
+        find_share: Callable[[], SplitShare] | None = None,
     ) -> None:
         if loader.persistent_workers and isinstance(loader.dataset, IterableDataset):
             raise UsageError(
@@ -106,7 +113,13 @@ class LoaderState:
         # The loader may have been registered with an earlier fleet.
         kind = vars(type(loader)).get("unregistered_class", type(loader))
         loader.__class__ = kind
-        self._reader = PassReader(loader)
+        self._is_split = find_share is not None
+        if self._is_split and (obstacle := find_split_obstacle(loader)):
+            raise UsageError(
+                f"split:N cannot divide the batches of the registered loader {name!r}, because {obstacle}. "
+                "Give it a data set and a batch_size, or fix the size instead, as in --workers 4:4."
+            )
+        self._reader = SplitPassReader(loader, find_share) if find_share else PassReader(loader)
         self._first_numbers = self._reader.read_numbers()
         self._position = _Position()
         self._batches: Iterator[Any] | None = None
@@ -153,7 +166,7 @@ class LoaderState:
     # State
 
     def state_dict(self) -> dict[str, Any]:
-        pairs = zip(self._reader.read_numbers(), self._first_numbers, strict=True)
+        pairs = zip(self._omit_share(self._reader.read_numbers()), self._first_numbers, strict=True)
         changed = [dict(sorted(now.items() - first.items())) for now, first in pairs]
         return {
             "position": dict(vars(self._position)),
@@ -216,9 +229,11 @@ class LoaderState:
         self._restarted = self._progress.step, self._position.passes
 
     def _begin_pass(self) -> None:
-        # As in torch, ranks that the script has seeded alike shuffle alike.
-        seed = int(torch.empty((), dtype=torch.int64, device="cpu").random_())
         last = self._position
+        if self._is_split:  # All workers need one order.
+            seed = sample_seed(self._progress.seed, last.passes, zlib.crc32(self._name.encode()))
+        else:  # As in torch, ranks that the script has seeded alike shuffle alike.
+            seed = int(torch.empty((), dtype=torch.int64, device="cpu").random_())
         self._position = _Position(
             last.passes + 1, seed, epoch=self._progress.epoch, restarts=last.restarts
         )
@@ -257,6 +272,8 @@ class LoaderState:
             raise StopIteration
         self._note_draw()
         try:
+            if self._batches is not None and self._reader.is_outdated:
+                self._batches = None
             batch = self._seek() if self._batches is None else next(self._batches)
         except StopIteration:
             self._position = replace(self._position, is_finished=True)
@@ -273,7 +290,8 @@ class LoaderState:
         position = self._position
         numbers = reader.read_numbers()
         if position.start is None:
-            self._position = replace(position, start=(numbers, reader.read_generators()))
+            start = self._omit_share(numbers), reader.read_generators()
+            self._position = replace(position, start=start)
         else:
             reader.write_numbers(position.start[0])
             reader.write_generators(position.start[1])
@@ -291,6 +309,12 @@ class LoaderState:
                         "continues in another order, because its sampler has state other than "
                         "numbers and generators. Derive the order from a seed and an epoch."
                     )
+
+    def _omit_share(self, numbers: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Leave this worker's rank out of a position that all workers have."""
+        if not self._is_split:
+            return numbers
+        return [{k: v for k, v in own.items() if k not in _SHARE} for own in numbers]
 
     # Uses that cannot continue exactly
 

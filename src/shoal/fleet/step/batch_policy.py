@@ -57,6 +57,27 @@ class Constant:
 
 
 @dataclass(frozen=True)
+class Split:
+    """The global batch stays at ``samples``, and the present workers split it evenly.
+
+    Each worker keeps its number of passes per step, so its batches grow when another one leaves.
+
+    Source: the fixed mini-batch strategy of Lin et al. (2019), "Dynamic Mini-batch SGD for Elastic
+    Distributed Training".
+    """
+
+    samples: int
+    name: str = "split"
+
+    def __post_init__(self) -> None:
+        _check_samples("The N of split:N", self.samples)
+
+    def global_batch(self, local_batch: int, workers: int) -> int:
+        """Return ``samples``."""
+        return self.samples
+
+
+@dataclass(frozen=True)
 class Capped:
     """The global batch is proportional to the workers, up to ``samples``."""
 
@@ -244,6 +265,13 @@ def batch_policy(policy: BatchPolicy | str, scaling: object = None) -> BatchPoli
     final, has_shares, shares = number.partition(":")
     if name == "growing" and final.isdecimal():
         return Growing(int(final), parse_growth(shares)) if has_shares else Growing(int(final))
+    if name == "split":
+        if not number.isdecimal():
+            raise UsageError(
+                f"Invalid batch_policy {policy!r}: split needs its global batch in samples. "
+                'Write "split:256".'
+            )
+        return Split(int(number))
     if name in ("constant", "capped", "growing"):
         if not number.isdecimal():
             raise UsageError(
@@ -252,8 +280,8 @@ def batch_policy(policy: BatchPolicy | str, scaling: object = None) -> BatchPoli
             )
         return Constant(int(number)) if name == "constant" else Capped(int(number))
     raise UsageError(
-        f"Unknown batch_policy {policy!r}. Use 'proportional', 'constant:N', 'capped:N', "
-        "'growing:N' or 'advised'."
+        f"Unknown batch_policy {policy!r}. Use 'proportional', 'split:N', 'constant:N', "
+        "'capped:N', 'growing:N' or 'advised'."
     )
 
 

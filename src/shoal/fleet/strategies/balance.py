@@ -211,6 +211,8 @@ class SpeedBalancer:
         source = self._session.epochs.source
         assert source is not None
         names = plan.membership.names
+        if source.batching.is_split:  # Its shares are equal by definition.
+            return
         count = source.batching.count_micro_batches(len(names))
         chosen = choose_shares(count, self._times.rows, self._shares)
         self._is_trial_due = bool(chosen) and not self._shares

@@ -14,7 +14,7 @@ from typing import Any
 from shoal._support.user_code import relocate_reference
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.fleet.step.batch_policy import Advised
+from shoal.fleet.step.batch_policy import Advised, Split, find_imposed_policy
 from shoal.recipes.config import Recipe, parse_command
 from shoal.recipes.training import open_workload
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
@@ -254,14 +254,16 @@ def follow_advice(
             "The script or its arguments differ from the study's (%s), so the advice may not hold.",
             " ".join(script.command.words),
         )
-    if given.batch_policy is not None:
+    policy = find_imposed_policy(given)
+    if given.batch_policy is not None and not isinstance(policy, Split):
         raise UsageError(
             f"--batch-policy {given.batch_policy} follows the workers, but the advice's rates are for "
             "one global batch. Omit it, or choose that batch with --global-batch."
         )
     advice = TrainingAdvice.read(study)
-    batch = given.global_batch or advice.local_batch * min(workers, advice.max_workers)
-    if workers > advice.max_workers and not given.global_batch:
+    given_batch = policy.samples if isinstance(policy, Split) else given.global_batch
+    batch = given_batch or advice.local_batch * min(workers, advice.max_workers)
+    if workers > advice.max_workers and not given_batch:
         _log.warning(
             "Only %d of %d workers pay, because %s.", advice.max_workers, workers, advice.reason
         )

@@ -1,0 +1,105 @@
+"""Read a second loader whose batches the present workers split, as they split the training batch.
+
+Every worker draws the indices of all the ranks that the batch stands for, and reads its part of them. So a
+step has the same samples, with the same augmentation, on any number of workers.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+
+from shoal._support.trees import checksum
+from shoal.data.loaders import copy_sampler, count_ranks
+from shoal.data.passes import PassReader, Task, draw_seeded
+from shoal.data.randomness import sample_seed
+from shoal.data.shares import split_passes
+
+
+@dataclass(frozen=True)
+class SplitShare:
+    """A worker's samples ``start`` to ``stop`` of the ``total`` that ``ranks`` ranks would have."""
+
+    start: int
+    stop: int
+    total: int
+    ranks: int
+
+    @classmethod
+    def from_rank(cls, rank: int, workers: int, total: int, ranks: int) -> SplitShare:
+        (own,) = split_passes(total, total, workers)[min(rank, total - 1)]
+        return cls(own.start, own.stop, total, ranks)
+
+    def scale(self, samples: int) -> range:
+        """Return the same part of another number of samples. It has at least one."""
+        start = self.start * samples // self.total
+        return range(start, max(start + 1, self.stop * samples // self.total))
+
+
+def find_split_obstacle(loader: DataLoader[Any]) -> str:
+    """Return what keeps a loader's batches from being split, if anything does."""
+    if isinstance(loader.dataset, IterableDataset):
+        return "it reads a stream"
+    if type(loader.batch_sampler) is not BatchSampler:
+        return "it makes its own batches"
+    if type(loader).__iter__ is not DataLoader.__iter__:
+        return "its class has its own __iter__"
+    return ""
+
+
+class SplitPassReader(PassReader):
+    """Reads this worker's part of each batch. A pass keeps the share that it was opened with."""
+
+    def __init__(self, loader: Any, find_share: Callable[[], SplitShare]) -> None:
+        super().__init__(loader)
+        self._find_share = find_share
+        self._share: SplitShare | None = None
+
+    @property
+    def is_outdated(self) -> bool:
+        return self._share != self._find_share()
+
+    def _list_tasks(self, seed: int) -> Iterator[Task]:
+        share = self._share = self._find_share()
+        return self._split_batches(seed, share)
+
+    def _split_batches(self, seed: int, share: SplitShare) -> Iterator[Task]:
+        first = 0
+        for number, batches in enumerate(zip(*self._draw_ranks(seed, share.ranks), strict=False)):
+            indices = list(itertools.chain.from_iterable(batches))
+            if not number:
+                self.order_checksum = checksum(indices)
+            own = share.scale(len(indices))
+            yield Task(seed, number, indices[own.start : own.stop], first + own.start)
+            first += len(indices)
+
+    def _draw_ranks(self, seed: int, ranks: int) -> list[Iterator[Any]]:
+        """Return each rank's batches of indices."""
+        batches = self._loader.batch_sampler
+        sampler = batches.sampler
+        is_standard = type(sampler) is DistributedSampler
+        if not is_standard and count_ranks(sampler) == 1:
+            # Such ranks rely on their different seeds.
+            seeds = [sample_seed(seed, 0, rank) for rank in range(ranks)]
+            return [draw_seeded(batches, each, self._batches_per_seed) for each in seeds]
+        copies = []
+        for rank in range(ranks if is_standard else count_ranks(sampler)):
+            other = copy.copy(batches)
+            if is_standard:
+                options = sampler.shuffle, sampler.seed, sampler.drop_last
+                other.sampler = _StandardRank(sampler.dataset, ranks, rank, *options)
+                other.sampler.epoch = sampler.epoch
+            elif rank != sampler.rank:  # The script's own sampler advances, and the copies do not.
+                other.sampler = copy_sampler(sampler, self._loader.dataset)
+                other.sampler.rank = rank
+            copies.append(other)
+        return [draw_seeded(each, seed, self._batches_per_seed) for each in copies]
+
+
+class _StandardRank(DistributedSampler[Any]):
+    """A rank of the run that the batch stands for, whatever the present workers are."""
