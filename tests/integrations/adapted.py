@@ -93,7 +93,7 @@ class Model(L.LightningModule):
         if isinstance(batches := getattr(self, "buckets", None), Buckets):
             batches.shift = self.current_epoch
 
-    def on_train_batch_start(self, *_):
+    def inject_faults(self):
         step, rank = self.global_step, self.global_rank
         if f"{step}:{rank}" in FAULTS.get("kill", ()) and not Path(f"killed{step}").exists():
             Path(f"killed{step}").touch()
@@ -109,6 +109,7 @@ class Model(L.LightningModule):
         return (self.layers(x) - y).square().mean()
 
     def training_step(self, batch, batch_idx):
+        self.inject_faults()
         self.log("size", float(self.trainer.world_size))
         return self.compute_loss(batch) * (1 + batch_idx / 9)
 
@@ -142,6 +143,7 @@ class Manual(Model):
         self.automatic_optimization = False
 
     def training_step(self, batch):
+        self.inject_faults()
         for optimizer in self.optimizers():
             optimizer.zero_grad()
             self.manual_backward(self.compute_loss(batch))

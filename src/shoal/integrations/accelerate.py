@@ -55,6 +55,7 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.state.packing import PackedState, capture_files, extracted, read_files
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
@@ -139,7 +140,7 @@ class Accelerator(FleetAccelerator):
                     "Start the script with `shoal run`, and remove DeepSpeed and FSDP plugins. "
                     "To shard the model, add --replica-size K.",
                 ),
-                "split_batches": (self.split_batches, 'Pass shoal={"batch_policy": "constant:N"}.'),
+                "split_batches": (self.split_batches, 'Pass shoal={"batch_policy": "split:N"}.'),
             }
         )
         self.processes = count_start_workers()
@@ -169,6 +170,13 @@ class Accelerator(FleetAccelerator):
         self._has_left_epochs = False
         self._while_whole = ExitStack()
         self._is_fast_forwarding = False
+
+    @property
+    def num_processes(self) -> int:
+        """That of the start. In a split batch it is the present number, by which a loss may be scaled."""
+        if self._step is not None and self._run is not None and self._run.is_split:
+            return self._run.count_shares(self._step)[1]
+        return self.processes
 
     @property
     def is_last_process(self) -> bool:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -577,14 +585,22 @@ class Accelerator(FleetAccelerator):
         )
         if updates is not None:
             updates.record_loss(loss)
-            super().backward(loss, **kwargs)
+            size = self._step.plan.find_relative_size(self._step.backward_calls)
+            super().backward(loss if size == 1 else loss * size, **kwargs)
             if self.sync_gradients:
                 updates.average_gradients(self._run.workers)
             return
         # Accelerate divides by the full accumulation, also in an epoch's last and shorter step.
-        count, processes = self._run.count_shares(self._step)
-        factor = math.ceil(count / processes) / self._run.step_accumulation
-        self._step.backward(loss if factor == 1 else loss * factor, weight=self._run.batch_size)
+        run, step = self._run, self._step
+        count, processes = run.count_shares(step)
+        factor = math.ceil(count / processes) / run.step_accumulation
+        if self._prepared.custom and not self._accumulates and run.has_extra_passes(step):
+            # Without accumulate(), the script has no reason to look at sync_gradients.
+            run.fleet._held_batch.warn(
+                f"runs the loop's body at {find_script_line()}",
+                "which may update its registered objects more often than without shoal",
+            )
+        step.backward(loss if factor == 1 else loss * factor, weight=run.weigh_next_batch(step))
 
     def clip_grad_norm_(self, parameters: Any, max_norm: Any, norm_type: Any = 2) -> Any:
         norm: Any = super().clip_grad_norm_(parameters, max_norm, norm_type)

@@ -5,6 +5,8 @@ A step of that many workers is a *reference step*. After a resize a step counts 
 
 Under ``--adapt`` the global batch is *held*, unless the user has chosen a batch or a rule. Every step is
 then a reference step, and the framework sees the DDP run of the starting workers at any size.
+
+A *split* batch is counted in the loader's own batches too, although a worker's are larger or smaller.
 """
 
 from __future__ import annotations
@@ -45,12 +47,18 @@ from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
-from shoal.fleet.step.batch_policy import Constant, Growing, batch_policy, find_imposed_policy
+from shoal.fleet.step.batch_policy import (
+    Constant,
+    Growing,
+    Split,
+    batch_policy,
+    find_imposed_policy,
+)
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.manual_updates import ManualUpdates
 from shoal.integrations.rank_entries import Framework, RankEntries
-from shoal.integrations.sample_order import FrameworkOrder, SampleOrder
+from shoal.integrations.sample_order import FrameworkOrder, SampleOrder, can_split, undo_batching
 from shoal.integrations.workers import Workers
 from shoal.sync import AllReduce
 
@@ -209,11 +217,14 @@ class FrameworkState(Stateful, Framework, Protocol):
 class TrainerRun:
     """Connect one framework trainer to a fleet: :meth:`open`, :meth:`join`, then :meth:`epochs`.
 
+    Args:
+        splits_held_batch: whether to split it if the loader allows that, instead of sharing DDP's batches.
+
     Attributes:
-        is_held: whether every step has the batches of DDP on the planned workers.
+        is_held: whether every step has the samples of DDP on the planned workers.
         order: the run's, or None if shoal shuffles the samples itself.
-        accumulation: batches in a step of one worker alone, or of one rank if the batch is held. If the
-            batch grows, in a final step.
+        accumulation: batches in a step of one worker alone, or of one rank if the batch is held or split.
+            If the batch grows, in a final step.
         planned_workers: the workers of a reference step. A run keeps the number that it began with.
         framework_trainer: the object that a study asks to validate, if there is one.
         epoch_batches: batches in an epoch; infinite for a stream without a length.
@@ -237,6 +248,7 @@ class TrainerRun:
         *,
         limit_batches: float = 1.0,
         framework_order: FrameworkOrder | None = None,
+        splits_held_batch: bool = False,
     ) -> None:
         self._policy = batch_policy(
             options.get("batch_policy", "proportional"), options.get("scaling")
@@ -274,16 +286,14 @@ class TrainerRun:
         self.order = self._choose_order(framework_order)
         self.batch_size = _read_batch_size(loader)
         self._local_batch = self.batch_size * accumulation
-        if self.is_held:
-            self._policy = Constant(self._local_batch * self.planned_workers)
-            self._options = {**options, "batch_policy": self._policy}
         self._arrange(loader, framework_order)
-        if (size := self._policy.global_batch(self._local_batch, sys.maxsize)) % self.batch_size:
-            raise UsageError(
-                f"The batch_policy has a global batch of {size}. Make it a multiple of the batch size, "
-                f"{self.batch_size}."
-            )
-        self.accumulation = accumulation if self.is_held else self._batches_per_step(1)
+        if self.is_held and not self.is_split:
+            kind = Split if splits_held_batch and can_split(self.loader) else Constant
+            self._policy = kind(self._local_batch * self.planned_workers)
+            self._options = {**options, "batch_policy": self._policy}
+        self._check_global_batch()
+        has_ranks = self.is_held or self.is_split
+        self.accumulation = accumulation if has_ranks else self._batches_per_step(1)
         self.epoch_batches = count_batches(self.loader)
         self._limit_steps = None
         if isinstance(limit_batches, float):
@@ -307,6 +317,25 @@ class TrainerRun:
         self.zeroed: set[int] = set()
         self._received: Any = None
         self._saves_as_primary = True
+
+    @property
+    def is_split(self) -> bool:
+        """Whether the present workers split the global batch, each in the script's own number of passes."""
+        return isinstance(self._policy, Split)
+
+    def _check_global_batch(self) -> None:
+        size = self._policy.global_batch(self._local_batch, sys.maxsize)
+        if self.is_split and size % self._local_batch:
+            raise UsageError(
+                f"split:{size} is no multiple of the script's batch size times its accumulation, "
+                f"{self._local_batch}. Give that times the usual number of workers, as in "
+                f"split:{self._local_batch * self.planned_workers}."
+            )
+        if size % self.batch_size:
+            raise UsageError(
+                f"The batch_policy has a global batch of {size}. Make it a multiple of the batch size, "
+                f"{self.batch_size}."
+            )
 
     def _choose_order(self, framework_order: FrameworkOrder | None) -> SampleOrder | None:
         """Return the order of a new run. One that is stored arrives with the run's state."""
@@ -349,7 +378,7 @@ class TrainerRun:
             "--replica-size": is_sharded_run(),
             "a scaling rule": options.get("scaling") is not None,
             "deterministic=True": options.get("deterministic"),
-            "a batch_policy that accumulates": not self._is_per_worker and self.accumulation > 1,
+            "a batch_policy that accumulates": not self._has_rank_batches and self.accumulation > 1,
             "a study's learning rate": self.overrides.lr_factor or self.overrides.schedule,
         }
         return next((name for name, is_used in conflicts.items() if is_used), "")
@@ -446,13 +475,13 @@ class TrainerRun:
         if self._limit_steps is None:
             self.epoch_batches = count_batches(self.loader)
         self.source = self.fleet.source(
-            self.loader,
+            undo_batching(self.loader) if self.is_split else self.loader,
             local_batch=self._local_batch,
             limit_steps=self._limit_steps,
             to_device=self._moves_batches,
         )
         has_statistics = bool(self.fleet._session.executor.norm.size)
-        if self.is_held and (self.keeps_ranks_whole or has_statistics):
+        if self.is_held and not self.is_split and (self.keeps_ranks_whole or has_statistics):
             self.source.batching = replace(self.source.batching, ddp_ranks=self.planned_workers)
         if self.growth is not None:
             self.growth.local_batch = self._given_local_batch
@@ -538,7 +567,7 @@ class TrainerRun:
                     "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
                     "from an epoch's end, or continue the run with `shoal run --resume`."
                 )
-        if self.is_held and is_primary and self.is_at_start:
+        if self.is_held and not self.is_split and is_primary and self.is_at_start:
             self._note_held_batch()
         if resume_option and is_primary and self.fleet.step_count != self._first_step:
             _log.warning(
@@ -676,6 +705,11 @@ class TrainerRun:
     def _is_per_worker(self) -> bool:
         return self._policy.name in ("proportional", "advised")
 
+    @property
+    def _has_rank_batches(self) -> bool:
+        """Whether a step is one of DDP, whose ranks each have the script's own accumulation."""
+        return self._is_per_worker or self.is_split
+
     def _batches_per_step(self, workers: int) -> int:
         return self._policy.global_batch(self._local_batch, workers) // self.batch_size
 
@@ -684,7 +718,9 @@ class TrainerRun:
         """Batches in a full step. A limit on an epoch's batches applies to each worker, as in DDP."""
         if self.growth is not None:
             return self.step_accumulation
-        return self._batches_per_step(1 if self._limit_steps else self.fleet.workers)
+        return (
+            self.accumulation if self._limit_steps else self._batches_per_step(self.fleet.workers)
+        )
 
     @property
     def step_accumulation(self) -> int:
@@ -733,14 +769,16 @@ class TrainerRun:
     @property
     def reference_batches(self) -> int:
         """Batches in a reference step."""
-        return self._batches_per_step(1 if self._limit_steps else self.planned_workers)
+        return (
+            self.accumulation if self._limit_steps else self._batches_per_step(self.planned_workers)
+        )
 
     @property
     def worker_batches(self) -> float:
         """The length that DDP's loader would have on each planned worker."""
         if self.epoch_batches == math.inf:
             return math.inf
-        rounded = math.floor if self.loader.drop_last and self._is_per_worker else math.ceil
+        rounded = math.floor if self.loader.drop_last and self._has_rank_batches else math.ceil
         return rounded(self.epoch_batches * self.accumulation / self.reference_batches)
 
     @property
@@ -755,7 +793,7 @@ class TrainerRun:
 
     def trim(self, batches: float) -> float:
         """Leave out what ``drop_last`` drops, so that every worker has a batch in the last step."""
-        if self.loader.drop_last and self._is_per_worker and batches < math.inf:
+        if self.loader.drop_last and self._has_rank_batches and batches < math.inf:
             return batches - batches % (self.step_batches // self.accumulation)
         return batches
 
@@ -772,9 +810,31 @@ class TrainerRun:
         """
         if not self.workers.step_together:
             return len(step), 1
-        batches = sum(step.plan.counted_shares or step.plan.all_shares)
+        shares = step.plan.counted_shares or step.plan.all_shares
+        batches = sum(shares)
+        if self.is_split:
+            return batches, sum(map(bool, shares))
         processes = self._batches_per_step(self.fleet.workers) // self.accumulation
         return batches, min(batches, processes)
+
+    def weigh_next_batch(self, step: TrainingStep) -> float:
+        """Return the weight of a mean loss. As under DDP, a step's short last pass counts as a full one."""
+        fractions = step.plan.pass_fractions
+        if step.backward_calls >= len(fractions):
+            return self.batch_size
+        return fractions[step.backward_calls] * self.source.batching.pass_samples
+
+    def has_extra_passes(self, step: TrainingStep) -> bool:
+        """Whether a held batch makes this worker's hooks run more often than the script's accumulation."""
+        return self.fleet._held_batch.has_extra_passes(step, self._given_accumulation)
+
+    def warn_about_hooks(self, hooks: Iterable[Callable[..., Any]], framework: str) -> None:
+        """Name the first of these per-batch hooks that is not from the ``framework`` package."""
+        for hook in hooks:
+            package = str(getattr(hook, "__module__", framework)).partition(".")[0]
+            if package not in (framework, "shoal"):
+                self.fleet._held_batch.warn_about_hook(hook)
+                return
 
     def advance(self, batches: int) -> int:
         """Count one step over ``batches`` batches, and return the reference steps that it began."""
@@ -875,9 +935,10 @@ class TrainerRun:
 
 
 def holds_batch(options: Mapping[str, Any]) -> bool:
-    """Whether the run is under ``--adapt``, and nothing else decides its batch or its learning rate."""
+    """Whether the run is under ``--adapt``, and nothing but ``split:N`` decides its batch or its rate."""
     overrides = RunOverrides.from_environment()
-    is_imposed = overrides.global_batch or overrides.batch_policy or overrides.scaling
+    policy = find_imposed_policy(overrides)
+    is_imposed = overrides.scaling or not isinstance(policy, Split | None)
     is_given = {"batch_policy", "scaling"} & options.keys() or _has_sync_rule(options)
     return bool(overrides.adapt) and not (is_imposed or is_given)
 

@@ -14,10 +14,11 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from torch.utils.data import DataLoader, Sampler
+from torch.utils.data import BatchSampler, DataLoader, Sampler
 
 from shoal._support.patches import Patch
 from shoal.data.randomness import GlobalRandomState
+from shoal.errors import UsageError
 from shoal.fleet import default_group
 
 _VARIABLES = Patch(
@@ -108,6 +109,18 @@ class RankBatches(Sampler[list[Any]]):
             for share in shares:
                 yield from share[start : min(count, start + self._accumulation)]
 
+    @property
+    def can_be_split(self) -> bool:
+        """Whether the batches are plain cuts of each rank's order, so that other cuts do as well."""
+        return all(type(sampler) is BatchSampler for sampler in self.samplers)
+
+    def list_indices(self) -> list[Any]:
+        """Return an epoch's indices: those of every rank's first batch, then of the second, and so on."""
+        passes = list(zip(*self._draw_shares(), strict=False))
+        if any(len(batch) != self.batch_size for batches in passes[:-1] for batch in batches):
+            raise UsageError("split:N needs batches of one size. Omit --batch-policy.")
+        return [index for batches in passes for batch in batches for index in batch]
+
     def _count_batches(self, rank: int) -> int:
         with self._as_rank(rank, self.ranks):
             return len(self.samplers[rank])
@@ -121,6 +134,35 @@ class RankBatches(Sampler[list[Any]]):
             with self._as_rank(rank, self.ranks):
                 shares.append(list(sampler))
         return shares
+
+
+class _RankIndices(Sampler[Any]):
+    """The samples of :class:`RankBatches`, for a run that cuts them into batches itself."""
+
+    def __init__(self, batches: RankBatches) -> None:
+        self.batch_sampler = batches
+        self.epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.batch_sampler.set_epoch(epoch)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.batch_sampler.list_indices())
+
+
+def can_split(loader: DataLoader[Any]) -> bool:
+    """Whether a loader of all ranks' batches works under ``split:N``."""
+    return isinstance(loader.batch_sampler, RankBatches) and loader.batch_sampler.can_be_split
+
+
+def undo_batching(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a loader with the same order whose batches can be split, or else ``loader``."""
+    if not can_split(loader):
+        return loader
+    batches: Any = loader.batch_sampler
+    indices = _RankIndices(batches)
+    return replace_batch_sampler(loader, BatchSampler(indices, batches.batch_size, drop_last=False))
 
 
 def replace_batch_sampler(loader: DataLoader[Any], batches: Any) -> DataLoader[Any]:

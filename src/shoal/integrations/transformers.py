@@ -401,6 +401,9 @@ class ShoalTrainer(Trainer):
         step_batches, loss_scale = run.step_batches, run.fleet.loss_scale
         tokens = state.num_input_tokens_seen, vars(self).get("_total_train_tokens")
         batches, items, flos = self._fetch_batches(step)
+        if run.has_extra_passes(step):
+            hooks = (callback.on_substep_end for callback in self.callback_handler.callbacks)
+            run.warn_about_hooks(hooks, "transformers")
         self._accumulate_gradients(step, batches, items)
         max_norm = args.max_grad_norm if args.max_grad_norm > 0 else math.inf
         if self._trained_module is self.model_wrapped:
@@ -458,7 +461,7 @@ class ShoalTrainer(Trainer):
             total_items, flos = map(sum, zip(*counts, strict=True))
             if sums_items:
                 items = own.new_tensor(total_items)
-        if run.is_held and items is not None and not sums_items:
+        if run.is_held and not run.is_split and items is not None and not sums_items:
             return batches, self._count_rank_items(step, batches, items), flos
         return batches, [items] * len(batches), flos
 
@@ -497,13 +500,21 @@ class ShoalTrainer(Trainer):
         run = self._run
         counted = len(step) - step.plan.fillers
         count, processes = run.count_shares(step)
-        self.current_gradient_accumulation_steps = count / processes
+        passes = max(step.plan.all_shares) if run.is_split else count / processes
+        self.current_gradient_accumulation_steps = passes
+        # A sum over the step's tokens needs equal weights, and a mean over the batch those of its samples.
+        is_sum = items[0] is not None and (
+            self.args.average_tokens_across_devices or processes == 1
+        )
         if run.is_held:  # DDP keeps the running statistics of rank 0.
             run.fleet._session.executor.rank_zero_batches = math.ceil(count / processes)
 
         def backward(loss: Tensor, **_: Any) -> None:
             # DDP adds up each process's losses and averages the processes. shoal averages the batches.
-            step.backward(loss.squeeze() * (count / processes), weight=run.batch_size)
+            if is_sum:
+                step.backward(loss.squeeze() * (count / processes), weight=run.batch_size)
+            else:
+                step.backward(loss.squeeze() * passes, weight=run.weigh_next_batch(step))
 
         self._call_event("on_step_begin")
         with patching(self.accelerator, backward=backward, processes=processes):
@@ -559,7 +570,8 @@ class ShoalTrainer(Trainer):
 
     def _update_rank(self) -> None:
         was_primary = self.state.is_world_process_zero
-        self._set_size(self._run.step_batches // self._run.accumulation)
+        run = self._run
+        self._set_size(run.fleet.workers if run.is_split else run.step_batches // run.accumulation)
         self._set_rank(self._run.workers.rank)
         if self.state.is_world_process_zero and not was_primary and self.is_in_train:
             if checkpoint := self._find_best_checkpoint():

@@ -133,6 +133,10 @@ class _DividedBatches(RankBatches):
         self.ranks = ranks
         self._is_padded = is_padded
 
+    @property
+    def can_be_split(self) -> bool:
+        return super().can_be_split and (self._is_padded or self.samplers[0].drop_last)
+
     def _take_share(self, batches: Any, rank: int) -> BatchSamplerShard:
         return BatchSamplerShard(batches, self.ranks, rank, even_batches=self._is_padded)
 

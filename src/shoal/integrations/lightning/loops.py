@@ -31,6 +31,7 @@ from shoal.integrations.lightning.metrics import (
     synchronizing,
 )
 from shoal.integrations.lightning.package import (
+    PACKAGE,
     Precision,
     _FitLoop,
     _TrainingEpochLoop,
@@ -38,6 +39,7 @@ from shoal.integrations.lightning.package import (
 )
 from shoal.integrations.lightning.refusals import format_fixed_size, refuse
 from shoal.integrations.lightning.validation import BatchFetcher
+from shoal.integrations.sample_order import can_split
 from shoal.integrations.unsharding import unshard
 
 _log = logging.getLogger(__name__)
@@ -427,6 +429,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             parameter = self.trainer.optimizers[0].param_groups[0]["params"][0]
             parameter.grad = torch.ones_like(parameter)
             self._kept_gradient = parameter, parameter.grad
+        if run.has_extra_passes(step):
+            self._warn_about_hooks()
         inside = self._plan_validations()
         count = len(step) - step.backward_calls
         for done in range(count):
@@ -453,13 +457,24 @@ class ElasticEpochLoop(_TrainingEpochLoop):
                 self._start.is_open = False
         return fetcher
 
+    def _warn_about_hooks(self) -> None:
+        run, trainer = self.trainer_run, self.trainer
+        names = ["on_train_batch_start", "on_before_backward", "on_after_backward"]
+        if not run.is_held:  # _act_as_ddp_rank() calls it for one rank's batches only.
+            names.append("on_train_batch_end")
+        owners = trainer.lightning_module, *trainer.callbacks
+        hooks = (getattr(owner, name) for owner in owners for name in names)
+        run.warn_about_hooks(hooks, PACKAGE.partition(".")[0])
+
     def _act_as_ddp_rank(self, done: int, stack: ExitStack) -> None:
         """Run this worker's next batch as the rank that has it under DDP would."""
         run, trainer, plan = self.trainer_run, self.trainer, self.step.plan
-        earlier = sum(plan.all_shares[: plan.membership.ranks[0]])
-        self._set_batch_progress((earlier + done) % self._window)
         executor = run.fleet._session.executor
         executor.rank_zero_batches = self._window
+        if run.is_split:  # Each worker has as many batches as a rank.
+            return
+        earlier = sum(plan.all_shares[: plan.membership.ranks[0]])
+        self._set_batch_progress((earlier + done) % self._window)
         if executor.synchronizes_norm:
             self.warn_if_ranks_are_missing("Synchronized BatchNorm")
         # A hook may update something after each batch, such as a moving average of the weights. A worker
@@ -472,10 +487,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         """Call it for what combines the batches that DDP's ranks would run at the same time."""
         run = self.trainer_run
         busy_workers = sum(map(bool, self.step.plan.all_shares))
-        if run.is_held and busy_workers != run.planned_workers and self.trainer.is_global_zero:
+        lacks_ranks = run.is_held and not run.is_split and busy_workers != run.planned_workers
+        if lacks_ranks and self.trainer.is_global_zero:
+            remedy = format_fixed_size(run.planned_workers)
+            if can_split(run.loader):
+                remedy = f"--batch-policy split:{self.step.plan.global_batch} or {remedy}"
             _log.warning(
                 f"{call} now covers {busy_workers} instead of {run.planned_workers} batches, so "
-                f"the result differs from torchrun's. {format_fixed_size(run.planned_workers)} prevents that."
+                f"the result differs from torchrun's. {remedy} prevents that."
             )
 
     def _copy_totals(self, is_needed: bool) -> Callable[[], None]:
@@ -634,7 +653,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         factor = self._window * run.accumulation // run.step_accumulation
         loss = loss if factor == 1 else loss * factor
         self.step.backward(
-            loss.squeeze() if loss.dim() else loss, weight=self.trainer_run.batch_size
+            loss.squeeze() if loss.dim() else loss, weight=run.weigh_next_batch(self.step)
         )
 
     def _end_backward(self) -> None:

@@ -24,14 +24,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from shoal._support.patches import Patch
-from shoal._support.torch_internals import tree_leaves
+from shoal._support.torch_internals import BatchNormBase, tree_leaves
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet import default_group
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import list_fsdp_modules
-from shoal.fleet.step.batch_policy import find_imposed_policy
+from shoal.fleet.step.batch_policy import Split, find_imposed_policy
 from shoal.integrations.adapt import RunCommand, is_adapting
 from shoal.integrations.base import (
     TrainerRun,
@@ -78,7 +78,7 @@ from shoal.integrations.lightning.sharding import (
 from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.manual_updates import needs_closure
-from shoal.integrations.sample_order import FrameworkOrder, SampleOrder, acting_as_rank
+from shoal.integrations.sample_order import FrameworkOrder, SampleOrder, acting_as_rank, can_split
 from shoal.integrations.sharding import create_mesh, shard_model, shard_optimizer
 from shoal.integrations.whole_state import accept_whole_weights, write_gathered
 from shoal.integrations.workers import Workers, from_bytes, to_bytes
@@ -256,6 +256,8 @@ class ShoalStrategy(SingleDeviceStrategy):
     def world_size(self) -> int:
         """The number of workers. For loaders and a held batch, those that the run started with.
 
+        A batch that is split gets the present number, since it may gather from that many.
+
         It is 1 in an evaluation whose batches all reach this worker, as ``all_gather`` is local there.
         """
         workers = self._workers
@@ -269,7 +271,10 @@ class ShoalStrategy(SingleDeviceStrategy):
             is_in_share = workers and self._loop.val_loop.is_in_share and not is_adapting()
             if not (is_in_share or (workers and workers.shares)):
                 return 1
-        if workers is None or self.fleet is None or self._rank_loaders is not None:
+        if workers is None or self.fleet is None:
+            return count_start_workers()
+        is_in_split_batch = self._loop.trainer_run.is_split and self._loop.is_in_batch
+        if self._rank_loaders is not None and not is_in_split_batch:
             return count_start_workers()
         return self.fleet.workers
 
@@ -298,11 +303,15 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     @property
     def _is_ddp(self) -> bool:
-        """Whether the script would have run under DDP. A batch of a fixed size equals one process."""
-        follows_workers = self._options.get("batch_policy", "proportional") == "proportional"
-        is_imposed = find_imposed_policy(RunOverrides.from_environment()) is not None
-        is_divided = count_start_workers() > 1 and follows_workers and not is_imposed
-        return self._replaces_ddp or is_divided
+        """Whether the script would have run under DDP. A constant batch equals one process."""
+        given = self._options.get("batch_policy", "proportional")
+        policy = find_imposed_policy(RunOverrides.from_environment()) or given
+        has_ranks = (
+            policy == "proportional"
+            or isinstance(policy, Split)
+            or str(policy).startswith("split:")
+        )
+        return self._replaces_ddp or (count_start_workers() > 1 and has_ranks)
 
     def on_exception(self, exception: BaseException) -> None:
         if self.lightning_module is not None:
@@ -503,7 +512,12 @@ class ShoalStrategy(SingleDeviceStrategy):
         loader, limit, order = self.read_training_data()
         accumulation = trainer.accumulate_grad_batches
         run = TrainerRun(
-            loader, accumulation, self._options, limit_batches=limit, framework_order=order
+            loader,
+            accumulation,
+            self._options,
+            limit_batches=limit,
+            framework_order=order,
+            splits_held_batch=self._is_exact_only_if_split(trainer.lightning_module),
         )
         refuse(
             {
@@ -530,6 +544,13 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._loop.attach(run)
         super().setup(trainer)
         self._join(trainer, run)
+
+    def _is_exact_only_if_split(self, module: Any) -> bool:
+        """Whether DDP's ranks need to run at the same time, and larger batches give the same result."""
+        if self._options.get("batch_norm") == "sync":
+            return True
+        has_norm = any(isinstance(layer, BatchNormBase) for layer in module.modules())
+        return not (module.automatic_optimization or has_norm)
 
     def _join(self, trainer: Any, run: TrainerRun) -> None:
         is_manual = (
@@ -563,7 +584,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             precision="fp16" if self._scales_loss else "fp32",
         )
         self.fleet = run.fleet
-        if is_manual and run.is_held:
+        if is_manual and run.is_held and not run.is_split:
             _require_all_ranks(run)
         planned = run.planned_workers
         start_from_counters(run, trainer, checkpoint)
@@ -682,7 +703,9 @@ class ShoalStrategy(SingleDeviceStrategy):
         run = self._loop.trainer_run
         if run.updates is None:
             return self._loop.backward(loss, *args, **kwargs)
-        backward(loss, module, optimizer, *args, **kwargs)
+        step = self._loop.step
+        size = step.plan.find_relative_size(step.backward_calls)
+        backward(loss if size == 1 else loss * size, module, optimizer, *args, **kwargs)
         if not self._loop.is_accumulating:
             run.updates.average_gradients(run.workers)
 
@@ -891,9 +914,14 @@ def _require_all_ranks(run: TrainerRun) -> None:
         return
     fixed_size = format_fixed_size(run.planned_workers).split()
     command = RunCommand.from_environment().format_with_option(*fixed_size)
+    alternative = ""
+    if can_split(run.loader):
+        samples = run.reference_batches * run.batch_size
+        alternative = f" To go on with larger batches instead, pass --batch-policy split:{samples}."
     raise UsageError(
-        "With manual optimization or an optimizer that needs a closure, a step equals torchrun's only on "
-        f"at least {run.planned_workers} workers. Make it wait for a lost worker's replacement:\n  {command}"
+        "With manual optimization or an optimizer that needs a closure, this script's steps equal "
+        f"torchrun's only on at least {run.planned_workers} workers.{alternative} Otherwise make it wait "
+        f"for a lost worker's replacement:\n  {command}"
     )
 
 
