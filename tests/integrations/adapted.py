@@ -153,6 +153,12 @@ class Manual(Model):
         return [torch.optim.SGD(layer.parameters(), lr=0.05) for layer in self.layers]
 
 
+class ManualWithoutNorm(Manual):
+    def __init__(self, load=None):
+        super().__init__(load)
+        self.layers[1] = nn.LayerNorm(3)
+
+
 def load_weighted(_):
     generator = torch.Generator().manual_seed(1)
     return DataLoader(take(30), 3, sampler=WeightedRandomSampler(range(1, 31), 22, True, generator))
@@ -208,9 +214,10 @@ CASES = {
         "accumulate_grad_batches": 2,
     },
     "manual": {"module": Manual},
+    "manual_split": {"module": ManualWithoutNorm},
     "even": {"load": lambda _: DataLoader(take(32), 4, shuffle=True)},
     "even_sequential": {"load": lambda _: DataLoader(take(32), 4)},
-    "sync_batchnorm": {"sync_batchnorm": True},
+    "sync_batchnorm": {"sync_batchnorm": True, "accumulate_grad_batches": 2},
     "fsdp": {"strategy": "fsdp"},
 }
 

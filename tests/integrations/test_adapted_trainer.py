@@ -79,6 +79,17 @@ def test_resumes_at_other_sizes_have_the_result_of_ddp(run, tmp_path, case):
     assert (summary["steps"], summary["samples_missed"]) == (13, 0)
 
 
+@pytest.mark.release_check
+def test_a_split_batch_has_the_result_of_ddp(run, tmp_path):
+    run("ddp", "--workers", "2", SCRIPT, "plain")
+    options = [*ADAPT, "--batch-policy", "split:8", "--run-dir", "run"]
+    run("shoal", *options, SCRIPT, "plain", stop=2, exit_code=75)
+    resume = ["--resume", "--run-dir", "run", "--workers"]
+    run("shoal", *resume, "3", SCRIPT, "plain", stop=7, exit_code=75)
+    run("shoal", *resume, "1", SCRIPT, "plain")
+    assert_close(read_result(tmp_path / "shoal"), read_result(tmp_path / "ddp"))
+
+
 def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_path):
     (tmp_path / "shoal").mkdir()
     (tmp_path / "shoal/kill").write_text("3")

@@ -62,11 +62,12 @@ def runs(tmp_path_factory):
     cases = f"{DIVIDED} {UNDIVIDED} manual"
     return Runs(
         tmp_path_factory.mktemp("runs"),
-        ("ddp", "ddp 2", f"{cases} even even_sequential"),
+        ("ddp", "ddp 2", f"{cases} even even_sequential manual_split"),
         ("calm", f"{ADAPT} 2:2", cases),
         ("kills", f"{ADAPT} 2:2", "kill=2:0,6:1 padded"),
         *interrupt("limited", 2, workers=1),
         *interrupt("padded", 3, workers=3),
+        *interrupt("manual_split", 3, workers=3),
         ("ported", "--workers 2:2", "ported= even even_sequential"),
         ("fsdp", f"{ADAPT} 1", "hydra= fsdp"),
     )
@@ -80,6 +81,12 @@ def test_weights_statistics_logs_and_files_equal_those_of_ddp(runs, case):
 def test_manual_optimization_equals_ddp(runs):
     # DDP's other ranks validate with their own running statistics here, so the scores differ.
     assert_close(runs.read("calm", "manual")["state"], runs.read("ddp", "manual")["state"])
+
+
+def test_manual_optimization_splits_the_batch_among_more_workers(runs):
+    case = "manual_split"
+    assert_close(runs.read(case, case)["state"], runs.read("ddp", case)["state"])
+    assert runs.list_warnings(case) == []
 
 
 def test_replacements_continue_the_first_directory(runs):
@@ -119,14 +126,20 @@ def test_fewer_workers_with_the_standalone_package(tmp_path):
         ("ddp", "ddp 2", " ".join([*cases, "padded"])),
         *(run for case in cases for run in interrupt(case, 3, workers=1)),
         ("survivor", f"{ADAPT} 1:2", "kill=3:0 padded"),
-        *interrupt("sync_batchnorm", 3, workers=1),
         LIGHTNING_PACKAGE="pytorch_lightning",
     )
     for case in cases:
         runs.assert_equals_ddp(case, case)
     runs.assert_equals_ddp("survivor", "padded")
-    (warning,) = runs.list_warnings("sync_batchnorm")
-    assert "Synchronized BatchNorm now covers 1 instead of 2 batches" in warning
+
+
+@pytest.mark.release_check
+def test_synchronized_batch_norm_has_the_same_weights_at_another_size(tmp_path):
+    """torch's own runs only on GPUs, so the reference is the undisturbed run."""
+    case = "sync_batchnorm"
+    runs = Runs(tmp_path, ("calm", f"{ADAPT} 2:2", case), *interrupt(case, 3, workers=1))
+    assert_close(runs.read(case, case)["state"], runs.read("calm", case)["state"])
+    assert runs.list_warnings(case) == []
 
 
 @pytest.mark.release_check

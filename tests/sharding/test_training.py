@@ -74,6 +74,15 @@ def test_an_hsdp_script_accumulates_unequal_shares_over_sockets(run):
     assert not run.events("fleet_lost")
 
 
+def test_a_split_batch_gives_each_shard_one_pass(run):
+    """Four workers get 3, 3, 2 and 2 samples, and the one replica that is left 5 each."""
+    options = "--replica-size 2 --workers 2:4"
+    history = run.start(options, FAULTS="2:1:backward", POLICY="split:10", EPOCHS=1).wait().check(1)
+
+    assert {len(commit["index"]) for commit in history[:-1]} == {10}
+    assert {2, 3, 5} <= {len(row["index"]) for row in run.logs("batch")}
+
+
 def test_replicas_of_one_worker_train_through_kills(run):
     variables = {"FULL": 2, "EPOCHS": 1, "MODE": "evaluate,validate,save", "POLICY": "constant:12"}
     options = "--replica-size 1 --workers 2:2 --checkpoint-every 0.01"
