@@ -13,14 +13,21 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.launch import running, scratch_directory
+from benchmarks.models import LOCAL_BATCH
 from benchmarks.pairing import Row, alternate, paired
 from benchmarks.slow_link.hosts import ADDRESSES, INTERFACE, TX_BYTES, linked_hosts
 
-GROUPS = ("step", "accumulation")
+GROUPS = ("step", "accumulation", "shrink")
 ACCUMULATION = 8
 BITS_PER_SECOND = 1_000_000_000
 PORT = 7000
 TIMEOUT_SECONDS = 300
+TORCHRUN_OPTIONS = [
+    "--nproc-per-node=2",
+    "--rdzv-backend=c10d",
+    "--rdzv-endpoint=127.0.0.1:0",
+    "--local-addr=127.0.0.1",
+]
 WORKER = str(Path(__file__).with_name("worker.py"))
 
 Result = dict[str, float]
@@ -39,7 +46,49 @@ def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list
         rows.append(_compare("accumulation_3m", "seconds per update", results, "seconds", note))
         unit = "bytes per update and host"
         rows.append(_compare("accumulation_3m_bytes", unit, results, "sent_bytes", note))
+    if "shrink" in groups:
+        rows += _measure_shrink(pairs, updates=20 if quick else 100)
     return [row.as_dict() for row in rows]
+
+
+def _measure_shrink(pairs: int, *, updates: int) -> list[Row]:
+    """Time a held batch of three workers after one has left, against DDP on two with larger batches."""
+    batch = 3 * LOCAL_BATCH
+    policies = {"split": f"--batch-policy=split:{batch}", "constant": f"--global-batch={batch}"}
+
+    def measure(side: str, _: int) -> Result:
+        with scratch_directory() as out:
+            script = [WORKER, f"--out={out}", f"--updates={updates}", "--warm-up=20"]
+            if side == "ddp":
+                options = [*TORCHRUN_OPTIONS, *script, "--side=ddp", f"--local-batch={batch // 2}"]
+            else:
+                events = out / "events.toml"
+                events.write_text("[[event]]\nat_step = 2\nleave = 1\n")
+                options = [
+                    "--workers=2:3",
+                    policies[side],
+                    f"--script={events}",
+                    *script,
+                    "--side=shoal",
+                ]
+            _run_all([[*_launcher(side, out / "run"), *options]], out, {"GLOO_SOCKET_IFNAME": "lo"})
+            result = json.loads((out / "result-0.json").read_text())
+        assert result["workers"] == 2, "one worker has left"
+        return result
+
+    results = alternate([*policies, "ddp"], pairs, measure)
+    seconds = {side: [result["seconds"] for result in results[side]] for side in results}
+    return [
+        paired(
+            f"shrink_{side}_3m",
+            "seconds per step",
+            seconds[side],
+            seconds["ddp"],
+            peer=f"torch DDP, gloo, 2 workers with batches of {batch // 2}",
+            note=f"{policies[side]}, after 1 of 3 workers has left",
+        )
+        for side in policies
+    ]
 
 
 def _run_pairs(
@@ -60,10 +109,7 @@ def _compare(name: str, unit: str, results: dict[str, list[Result]], key: str, n
 
 
 def _run_on_loopback(side: str, out: Path, updates: int) -> None:
-    options = ["--workers=2:2"]
-    if side == "ddp":
-        options = ["--nproc-per-node=2", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
-        options.append("--local-addr=127.0.0.1")
+    options = TORCHRUN_OPTIONS if side == "ddp" else ["--workers=2:2"]
     script = [WORKER, f"--side={side}", f"--out={out}", f"--updates={updates}"]
     command = [*_launcher(side, out / "run"), *options, *script]
     _run_all([command], out, {"GLOO_SOCKET_IFNAME": "lo"})

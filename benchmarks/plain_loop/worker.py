@@ -19,8 +19,6 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import shoal
 from benchmarks.models import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
 
-WARM_UP_UPDATES = 3
-
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
@@ -29,19 +27,21 @@ def main() -> None:
     parser.add_argument("--updates", type=int, required=True)
     parser.add_argument("--accumulation", type=int, default=1)
     parser.add_argument("--counter", type=Path, help="the file that counts this host's sent bytes")
+    parser.add_argument("--local-batch", type=int, default=LOCAL_BATCH)
+    parser.add_argument("--warm-up", type=int, default=3, help="updates that are not timed")
     arguments = parser.parse_args()
     accumulation = arguments.accumulation
     if arguments.side == "shoal":
         shoal.init_process_group()
     dist.init_process_group("gloo")
-    rank = dist.get_rank()
     model = DistributedDataParallel(
         mlp(LAYERS["3m"]), bucket_cap_mb=BUCKET_BYTES / 2**20, gradient_as_bucket_view=True
     )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    samples = (WARM_UP_UPDATES + arguments.updates) * accumulation * 2 * LOCAL_BATCH
+    global_batch = dist.get_world_size() * arguments.local_batch
+    samples = (arguments.warm_up + arguments.updates) * accumulation * global_batch
     dataset = TensorDataset(*data(LAYERS["3m"][0], samples))
-    batches = DataLoader(dataset, LOCAL_BATCH, sampler=DistributedSampler(dataset))
+    batches = DataLoader(dataset, arguments.local_batch, sampler=DistributedSampler(dataset))
     if arguments.side == "shoal":
         fleet = shoal.init(model, optimizer)
         fleet.ignore_state("times", "sent")
@@ -57,12 +57,13 @@ def main() -> None:
             optimizer.zero_grad()
             times.append(time.perf_counter())
             sent.append(int(arguments.counter.read_text()) if arguments.counter else 0)
-    first = WARM_UP_UPDATES - 1
+    first = arguments.warm_up - 1
     result = {
         "seconds": statistics.median(end - start for start, end in pairwise(times[first:])),
         "sent_bytes": (sent[-1] - sent[first]) / arguments.updates,
+        "workers": dist.get_world_size(),
     }
-    (arguments.out / f"result-{rank}.json").write_text(json.dumps(result))
+    (arguments.out / f"result-{dist.get_rank()}.json").write_text(json.dumps(result))
     dist.barrier()
     dist.destroy_process_group()
 
