@@ -161,7 +161,7 @@ class FleetTracer:
         is_due = join is not None and session.executor.progress.step + 1 >= join
         # The survivor must get past the kill, or the replacement is never started.
         is_due = is_due and session.executor.progress.step >= (self._instructions.kill_step or 0)
-        if is_due and self._trace.worker == self._survivor:
+        if is_due and self._trace.worker == self._survivor and not self._kills_at_join(session):
             self._trace.write("waiting")
             if not self._await_row(session, self._joiner, {"joining", "exit"}) & {
                 "step",
@@ -169,6 +169,11 @@ class FleetTracer:
             }:
                 with session.recorder.busy():
                     time.sleep(next(self._pauses, 0.0))
+
+    def _kills_at_join(self, session: WorkerSession) -> bool:
+        """Workers that need a rank 0 take no step between its kill and the join."""
+        has_both = self._instructions.kill_step and self._instructions.join_step
+        return bool(has_both) and getattr(session.world, "needs_rank_zero", False)
 
     def _await_row(self, session: WorkerSession, worker: str, wanted: set[str]) -> set[str]:
         """Wait until a worker has written a row of a wanted kind, and return all its kinds."""
@@ -183,6 +188,10 @@ class FleetTracer:
     def _open(self, fleet: Fleet) -> None:
         session = fleet._session
         kill = self._instructions.kill_step
+        if self._kills_at_join(session):
+            kill = self._instructions.join_step
+            if self._trace.worker == self._survivor and session.progress.step + 1 == kill:
+                self._trace.write("waiting")
         if kill and self._trace.worker == "w0" and session.executor.progress.step + 1 >= kill:
             os.kill(os.getpid(), signal.SIGKILL)
         with fleet.long_operation():

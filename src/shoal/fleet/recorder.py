@@ -362,6 +362,7 @@ def describe(
         "workers": last.plan.membership.workers,
         "replica_size": executor.replica_size,
         "samples": batching.samples,
+        "first_step": rule["first_step"],
         "seed": progress.seed,
         "step": progress.step,
         "samples_seen": progress.cursor,

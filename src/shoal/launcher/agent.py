@@ -61,6 +61,7 @@ from shoal.launcher.outputs.display import count_workers
 from shoal.launcher.size_placeholders import list_placeholders
 from shoal.launcher.storage.lease import RUNNING_FRACTION
 from shoal.launcher.supervisor.exit_handler import advise_on, read_output
+from shoal.launcher.worker.out_of_memory import MemoryFailures
 from shoal.launcher.worker.worker_main import DIVERGED
 from shoal.launcher.worker_group import Endpoint
 
@@ -319,6 +320,7 @@ class NodeAgent:
     def __init__(self, config: LaunchConfig, machine: Machine) -> None:
         self.config = config
         self.link = SupervisorLink()
+        self._memory = MemoryFailures()
         self.is_standby = False
         self.needs_workers = True
         self.has_given_up = False
@@ -863,6 +865,8 @@ class NodeAgent:
         self._exits.note_fleet(self.link.orders.get("fleet", 0))
         worker = self._exits.describe(name, code)
         body = {"name": name, "code": code, "error": self._exits.find_repeated_error(worker)}
+        if worker.imposed_reason is None and self._memory.explains(code, worker.output.summary):
+            body["lacked_memory"] = True
         if code == USER_ERROR and self.link.mode is not Mode.RESTART:
             body["refusal"] = worker.output.device_error or worker.output.last_line
         # A standby learns the result from the lease.

@@ -139,12 +139,12 @@ def test_a_busy_peer_does_not_prolong_the_wait_for_the_minimum(make):
         renew(fleet, *[PAIR] * 10)
 
 
-def test_the_supervisor_can_lower_the_minimum_but_not_raise_it(make):
+def test_the_supervisor_can_lower_the_minimum_and_raise_it(make):
     fleet = make(min_workers=3).start(3)
     fleet.link.min_workers = 2
     assert renew(fleet, {}, PAIR) == "w0 w1"
     fleet.link.min_workers = 4
-    assert fleet.rendezvous.required_workers == 3
+    assert fleet.rendezvous.required_workers == 4
 
 
 def test_an_evaluation_ends_below_the_minimum_and_without_a_joiner(make):

@@ -184,20 +184,11 @@ def test_a_scripted_kill_at_a_fixed_size_rehearses_a_replacement(tmp_path, rule)
     assert "ended 1 1 False" in logs["w1"] and "ended 0 0 True" in logs["w2"], logs
 
 
-def test_a_false_rank_is_reported_with_the_line_that_stored_it(tmp_path):
-    log = launch_with_kill(tmp_path, 2, "none", 1)["w1"]
-    assert (
-        f"rank is now 0, but the script read 1 before training, at {tmp_path}/train.py:5. " in log
-    )
-    assert log.count(" is now ") == 1 and "ended 1 0 True" in log
-
-
-def test_a_new_rank_zero_is_only_noted_if_no_read_of_the_rank_was_seen(tmp_path):
-    lines = WAITING.splitlines()
-    lines[4] = 'rank = int(os.environ["LOCAL_RANK"])'
-    lines[0] = 'import logging; logging.getLogger("shoal.caveats").setLevel("INFO")'
-    log = launch_with_kill(tmp_path, 2, "none", 1, source="\n".join(lines))["w1"]
-    assert "shoal: Another worker becomes rank 0" in log and "ended 1 0 True" in log
+@pytest.mark.parametrize("variable", ["RANK", "LOCAL_RANK"])
+def test_the_last_survivor_starts_again_as_rank_zero(tmp_path, variable):
+    source = WAITING.replace('get("RANK", 0)', f'get("{variable}", 0)')
+    log = launch_with_kill(tmp_path, 2, "none", 1, source=source)["w2"]
+    assert "ended 0 0 True" in log
 
 
 def test_a_warning_at_a_fixed_size_does_not_advise_a_fixed_size(tmp_path):

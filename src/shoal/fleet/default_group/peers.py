@@ -69,6 +69,8 @@ def _label(call: str, payload: bytes) -> bytes:
 
 def _has_source(call: str, parts: Sequence[bytes | None]) -> bool:
     """Whether the call is a broadcast whose sender is present, so that its result is whole."""
+    if call.startswith("DistributedDataParallel("):  # It finds the tensors that rank 0 has to send.
+        return parts[0] is not None
     source = re.fullmatch(r"broadcast\w*\(.*src=(\d+)\)", call)
     return source is not None and parts[int(source[1])] is not None
 

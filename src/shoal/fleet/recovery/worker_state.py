@@ -83,6 +83,7 @@ class WorkerState:
             what the code at the top of that body does.
         device: The worker's, to which the parts' GPU tensors return.
         explains_rates: Whether it is expected that the script's rates differ from the run's.
+        first_seed: The seed of an earlier start of the run, which may have left no checkpoint.
         given_seed: The seed that the run must have. With None, the worker that starts the run decides.
         own_statistics: Those running statistics in shared parts that belong to this rank.
         parts: Everything but the progress, the model and the optimizer.
@@ -109,6 +110,7 @@ class WorkerState:
         self.keeps_lr = True
         self.explains_rates: Callable[[list[float], list[float]], bool] = lambda own, saved: False
         self.given_seed: int | None = None
+        self.first_seed: int | None = None
         self._batching: dict[str, Any] | None = None
         self._peers_batching: dict[str, Any] | None = None
         self.attributes = ChangedAttributes()
@@ -271,6 +273,7 @@ class WorkerState:
             self.forget_expected()
             return
         if self.given_seed is None:  # The script may have set its seed after shoal.init.
+            seed = seed if self.first_seed is None else self.first_seed
             self.progress.seed = torch.initial_seed() if seed is None else seed
         self.executor.reducer.reset_layout()
         self.executor.norm.save_baseline()

@@ -99,6 +99,7 @@ class WorkerExit:
         reached: See :func:`~shoal.launcher.membership.restart_policy.measure_progress`.
         samples: The fleet's count at the exit, or None if the supervisor did not answer.
         is_writer: It was to write the final outputs.
+        lacked_memory_on: The workers of its last step if it has run out of memory, and otherwise 0.
     """
 
     name: str
@@ -114,6 +115,7 @@ class WorkerExit:
     global_batch: float = 1
     is_past_loop: bool = False
     is_writer: bool = False
+    lacked_memory_on: int = 0
     output: WorkerOutput = WorkerOutput()
 
 
@@ -135,6 +137,9 @@ class RunFacts:
         may_try_remedy: The launcher has not yet declined ``REPEAT_SETUP`` or ``EXCLUDE_NODE``.
         may_restart: In restart mode, the script is known to resume.
         has_advanced: In restart mode, this attempt has written a later checkpoint.
+        split_batch: The global batch if the present workers split it, and otherwise 0.
+        first_workers: Those of the run's first step, or 0.
+        wanted_workers: Those that the run has once all replacements have started, with this worker's.
     """
 
     scope: Scope
@@ -157,6 +162,10 @@ class RunFacts:
     may_try_remedy: bool = False
     may_restart: bool = True
     has_advanced: bool = False
+    split_batch: int = 0
+    first_workers: int = 0
+    wanted_workers: int = 0
+    minimum: int = 1
 
 
 class ExitHistory:
@@ -177,6 +186,7 @@ class Response:
     Attributes:
         message: The final message if there is an ``exit_code``, and otherwise a note.
         shrinks: The launcher wants one worker fewer from now on.
+        minimum: The run needs at least this many workers from now on.
     """
 
     action: Action = Action.NONE
@@ -184,6 +194,7 @@ class Response:
     message: str = ""
     due_at: float = 0.0
     shrinks: bool = False
+    minimum: int = 0
 
 
 @dataclass(frozen=True)
@@ -213,6 +224,8 @@ def decide_exit(
         response = _respond_to_attempt(worker, run, history)
     elif reason == "no-replica":
         response = Response(Action.NONE if run.is_stopping else Action.RESTART)
+    elif _lacks_memory_after_shrink(worker, run):
+        response = _require_more_workers(worker, run)
     elif run.scope is Scope.REMOTE:
         response = _respond_to_remote(worker, run)
     elif run.scope is Scope.JOINED and run.is_stopping:
@@ -286,6 +299,35 @@ def _fail(run: RunFacts, code: int, message: str) -> Response:
         return Response(Action.STOP, code, message)
     # A joined machine without a failure of its own exits with the run's result.
     return Response() if code == RESUMABLE else Response(Action.FAIL_AT_END, code, message)
+
+
+def _lacks_memory_after_shrink(worker: WorkerExit, run: RunFacts) -> bool:
+    is_training = not (run.is_stopping or run.is_finished or worker.is_past_loop)
+    has_grown = run.split_batch > 0 and 0 < worker.lacked_memory_on < run.first_workers
+    return is_training and has_grown and not worker.was_asked_to_leave
+
+
+def _require_more_workers(worker: WorkerExit, run: RunFacts) -> Response:
+    """Never try this size again. That limits the restarts, so they do not count as failures."""
+    size = worker.lacked_memory_on
+    needed = size + run.replica_size
+    # Only its own machine replaces a remote worker.
+    action = Action.REPLACE if run.scope is Scope.LOCAL else Action.NONE
+    if run.minimum >= needed:  # A peer has failed in the same step.
+        return Response(action, due_at=worker.now)
+    cause = (
+        f"{worker.name} had too little memory for its share of the global batch of {run.split_batch}, "
+        f"split among {size} worker(s) instead of {run.first_workers}."
+    )
+    if run.wanted_workers >= needed:
+        note = f"{cause} From now on, the run waits until it has {needed}."
+        return Response(action, message=note, due_at=worker.now, minimum=needed)
+    remedies = (
+        f"Resume with more workers and a higher minimum, as with --workers {run.first_workers}:"
+        f"{run.first_workers}. Or resume with --global-batch {run.split_batch}, under which fewer "
+        "workers make more passes and need no more memory."
+    )
+    return Response(Action.STOP, RESUMABLE, f"{cause} {remedies}")
 
 
 def _drop_refused(worker: WorkerExit, run: RunFacts, device: DeviceHistory | None) -> Response:

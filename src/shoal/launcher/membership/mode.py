@@ -49,6 +49,7 @@ class Attempt:
         number: The restarts before it.
         arguments: What is added to the script's command.
         placeholders: What replaces each of them in that command.
+        order_accumulation: That of the run's first size, if this attempt has another, and otherwise 0.
         is_trial: The script has yet to write a checkpoint at this size, after training at another.
         awaited_size: That of a resize which waits for the script's checkpoint.
         is_open: Whether workers may start. It is False before all are registered, and once it ends.
@@ -70,6 +71,7 @@ class Attempt:
     number: int = 0
     arguments: tuple[str, ...] = ()
     placeholders: dict[str, str] = field(default_factory=dict[str, str])
+    order_accumulation: int = 0
     is_trial: bool = False
     awaited_size: int | None = None
     is_open: bool = True
@@ -121,7 +123,7 @@ class ModeService:
 
     def __init__(self, registry: WorkerRegistry, setup: SetupExchange) -> None:
         self._registry = registry
-        self._setup = setup
+        self.setup = setup
         self._changed = threading.Condition()
         self.mode = Mode.UNDECIDED
         self.attempt = Attempt()
@@ -154,11 +156,15 @@ class ModeService:
     @property
     def has_recorded_results(self) -> bool:
         """Whether a later worker would get the results of collectives from before training."""
-        return self._setup.has_results
+        return self.setup.has_results
 
     def list_ranks(self) -> list[WorkerRecord]:
         """Return the workers that have a rank, in order."""
-        return list(filter(None, map(self._registry.get, self._setup.list_holders())))
+        return list(filter(None, map(self._registry.get, self.setup.list_holders())))
+
+    def find_rank_zero(self) -> WorkerRecord | None:
+        """Return the worker that was last given rank 0, which may have exited."""
+        return next(map(self._registry.get, self.setup.list_holders()), None)
 
     def on_variables(self, name: str, address: str, port: int) -> Reply:
         """Return a worker's variables, or nothing if it has to ask again.
@@ -178,9 +184,9 @@ class ModeService:
         if self.mode is Mode.ELASTIC_WITHOUT_VARIABLES:
             return {"mode": self.mode, "variables": {}, "arguments": [], "placeholders": {}}
         planned = attempt.size if self.mode is Mode.RESTART else 0
-        rank, attempt.size = self._setup.place(member.name, planned)
+        rank, attempt.size = self.setup.place(member.name, planned)
         if self.mode is not Mode.ELASTIC:
-            attempt.ranks |= set(filter(None, self._setup.list_holders()))
+            attempt.ranks |= set(filter(None, self.setup.list_holders()))
         if self.mode is Mode.RESTART and not self._admits(member.name):
             return {}
         if attempt.master is None and (rank == 0 or self.mode is Mode.ELASTIC):
@@ -191,7 +197,9 @@ class ModeService:
         variables = self._list_variables(member, rank, *attempt.master)
         command = {"arguments": attempt.arguments, "placeholders": attempt.placeholders}
         claims = {"claimed_pattern": self.claimed_pattern} if self.claimed_pattern else {}
-        return {"mode": self.mode, "variables": variables, **command, **claims}
+        first = attempt.order_accumulation
+        order = {"order_accumulation": first} if first else {}
+        return {"mode": self.mode, "variables": variables, **command, **claims, **order}
 
     def _list_variables(
         self, member: WorkerRecord, rank: int, address: str, port: int
@@ -225,7 +233,7 @@ class ModeService:
 
     def _admits(self, name: str) -> bool:
         """Return whether a worker has a rank in this attempt. One that has none is idle."""
-        if name in self._setup.list_holders():
+        if name in self.setup.list_holders():
             return True
         self.attempt.idle |= {name}
         self._find(name).row = {"phase": "idle"}

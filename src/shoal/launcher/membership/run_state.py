@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import math
+from typing import Any
 
 
 class Phase(enum.Enum):
@@ -77,6 +78,8 @@ class RunState:
         adopted_at: When this supervisor took over its predecessor's workers.
         ever_committed: A worker has committed something, so the run's directory must be kept.
         fleet: Which of the fleets that the script creates in turn is the current one.
+        first_step: The workers, the global batch and the seed of the current fleet's first step.
+        awaits_rank_zero: Workers that need a rank 0 wait for its replacement.
         final_step: The step after which a primary was allowed to run the final code.
         target_at_finish: The local workers with which a next fleet starts.
     """
@@ -88,6 +91,8 @@ class RunState:
         self.adopted_at = -math.inf
         self.ever_committed = False
         self.fleet = 0
+        self.first_step: dict[str, Any] | None = None
+        self.awaits_rank_zero = True
         self.final_step: int | None = None
         self.target_at_finish = 0
 

@@ -38,8 +38,10 @@ from shoal.launcher.membership.restart_policy import (
     is_planned_restart,
     measure_progress,
 )
+from shoal.launcher.membership.run_start import RunStart
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.worker.exit_line import read_last_message, read_until_exit
+from shoal.launcher.worker.out_of_memory import OUT_OF_MEMORY, MemoryFailures
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker_group import WorkerGroup
 
@@ -49,12 +51,11 @@ FAILURE_DRAIN_SECONDS = 10.0
 _CLOCK_SLACK_SECONDS = 2.0
 # Most real-time signals have no name.
 _SIGNAL_NAMES = {number.value: number.name for number in signal.Signals}
-_OUT_OF_MEMORY = re.compile(r"MemoryError|out of memory|can't allocate memory", re.IGNORECASE)
 
 
 def advise_on(error: str) -> str:
     """Return what to do about a run's final error, if shoal can tell."""
-    return f"shoal: {MEMORY_ADVICE}" if _OUT_OF_MEMORY.search(error) else ""
+    return f"shoal: {MEMORY_ADVICE}" if OUT_OF_MEMORY.search(error) else ""
 
 
 def read_output(log: Path, code: int, *, has_hung: bool) -> WorkerOutput:
@@ -163,6 +164,7 @@ class ExitHandler:
         workers: WorkerGroup[Any],
         repeat_setup: Callable[[WorkerRecord], bool] = lambda _failed: False,
         devices: DeviceHealth | None = None,
+        start: RunStart | None = None,
     ) -> None:
         self.config = config
         self.registry = registry
@@ -172,6 +174,8 @@ class ExitHandler:
         self.repeat_setup = repeat_setup
         self.devices = devices or DeviceHealth()
 
+        self._start = start or RunStart(registry)
+        self._memory = MemoryFailures()
         self._survivors = SurvivorFailureTracker()
         self._history = ExitHistory()
         self._restart_times: list[float] = []
@@ -259,6 +263,7 @@ class ExitHandler:
     def on_local_exit(self, member: WorkerRecord, code: int, now: float) -> None:
         log = self.outputs.log_path(member.name)
         output = read_output(log, code, has_hung=member.killed == "hang")
+        member.lacked_memory = member.killed is None and self._memory.explains(code, output.summary)
         worker = replace(self._describe_exit(member, now), code=code, output=output)
         run = self._describe_run(member, Scope.LOCAL)
         decision = self._decide(worker, replace(run, may_try_remedy=True))
@@ -309,6 +314,7 @@ class ExitHandler:
             global_batch=get_number(member.row, "global_batch", 1),
             is_past_loop=member.name in self._past_loop,
             is_writer=member.name in self._writers,
+            lacked_memory_on=int(get_number(member.row, "workers", 0)) * member.lacked_memory,
         )
 
     def _describe_run(self, member: WorkerRecord, scope: Scope) -> RunFacts:
@@ -334,6 +340,10 @@ class ExitHandler:
             spans_nodes=self.workers.spans_nodes,
             has_writer=bool(self._writers),
             has_success=self._succeeded > 0,
+            split_batch=(self._start.held_batch or 0) if self._start.is_split else 0,
+            first_workers=self._start.first_workers,
+            wanted_workers=registry.expected_local + registry.remote_workers + bool(member.host),
+            minimum=registry.minimum,
         )
 
     def _decide(self, worker: WorkerExit, run: RunFacts) -> ExitDecision:
@@ -359,7 +369,11 @@ class ExitHandler:
             self.registry.grow(-1)
         if response.exit_code == USER_ERROR:
             self.outputs.console.stop_switching()
+        if response.minimum:
+            self.registry.raise_minimum(response.minimum)
         if response.action is Action.REPLACE:
+            if response.message:
+                self.outputs.note(response.message)
             self._restart_times.append(response.due_at)
             self.outputs.record("respawn", worker=member.name, delay_seconds=response.due_at - now)
         elif response.action is Action.STOP:

@@ -31,6 +31,7 @@ from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.rundir import list_complete_checkpoints
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
+from shoal.launcher.supervisor.rank_zero import RankZeroKeeper
 from shoal.launcher.supervisor.repeated_setup import SetupRepeater
 from shoal.launcher.supervisor.restarts import RestartCoordinator
 from shoal.launcher.worker_group import LocalWorkerGroup, WorkerGroup
@@ -105,6 +106,8 @@ class EventScriptPlayer:
         if event.name is not None:
             return [m for m in local if m.name == event.name]
         newest = sorted(local, key=lambda m: (m.commits > 0, m.index), reverse=True)
+        if event.action == "leave":  # As in a resize, rank 0 goes last.
+            newest.sort(key=lambda m: m.start_rank == 0)
         return newest[: event.count]
 
     def _set_triggers(self) -> None:
@@ -142,8 +145,16 @@ class FleetKeeper:
 
         self.shutdown = RunShutdown()
         self._repeater = SetupRepeater(registry, modes, outputs)
+        self._rank_zero = RankZeroKeeper(registry, modes, outputs.note)
         self.exits = ExitHandler(
-            config, registry, outputs, self.shutdown, workers, self._repeater.begin, local.devices
+            config,
+            registry,
+            outputs,
+            self.shutdown,
+            workers,
+            self._repeater.begin,
+            local.devices,
+            modes.setup.start,
         )
         self.restarts = RestartCoordinator(config, registry, modes, outputs, self.exits, workers)
         self.script = ScriptChangeWatcher(config.train_script)
@@ -204,7 +215,8 @@ class FleetKeeper:
         self._kill_hung(now)
         self._kill_overdue(now)
         self._rebalance()
-        self._restore_rank_zero()
+        if not self._repeater.is_waiting:
+            self._rank_zero.update(now, has_device_set_aside=bool(self.local.devices.set_aside))
         self.registry.follow_fleet_size(now)
         # Each thread that waits for the GIL wakes once per interval. With a thread per connection, these
         # wake-ups alone can use up this process's share of a busy machine.
@@ -293,7 +305,12 @@ class FleetKeeper:
             if kind == "describe":
                 self.exits.expect_model()
                 self.outputs.write_run_config(row)
+                self._note_description(row.get("config"))
         self.outputs.write_metrics(self.registry.metrics.drain())
+
+    def _note_description(self, described: object) -> None:
+        if isinstance(described, dict) and (start := self._modes.setup.note_description(described)):
+            self.outputs.record("start_size", **start)
 
     def _release_workers(self, advice: dict[str, object]) -> None:
         most, minimum = int(get_number(advice, "max_workers", 0)), self.config.minimum
@@ -367,22 +384,6 @@ class FleetKeeper:
         if self.config.rebalance == grouping.LEAVE and (moved := self.registry.rebalance()):
             member, large, small = moved
             self.outputs.record("rebalance", worker=member.name, group=large, to_group=small)
-
-    def _restore_rank_zero(self) -> None:
-        """Replace one survivor if rank 0 was lost with a supervisor, and the script's guards need one."""
-        alive = self.registry.alive()
-        is_needed = any(m.row.get("needs_rank_zero") for m in alive)
-        # A worker that is starting takes rank 0 anyway.
-        if is_needed and all(m.active and m.commits > 0 and m.start_rank != 0 for m in alive):
-            local = [m.name for m in alive if m.is_adopted and not m.host and m.shard == 0]
-            if (
-                local
-                and not self.registry.state.finished
-                and self.registry.request_leave(local[-1])
-            ):
-                self.registry.grow(1)
-                text = f"Restarting {local[-1]} as rank 0, because the script has stored its rank."
-                self.outputs.note(text)
 
     def repeat_ending_if_needed(self) -> None:
         """Under ``--adapt``, run the script's end again if no worker that started as rank 0 has run it.

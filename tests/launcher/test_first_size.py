@@ -1,0 +1,156 @@
+"""A ported script through restarts, a lost rank 0 and a lack of memory. The oracle is its undisturbed run."""
+
+import json
+import re
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from shoal.launcher.rundir import read_events
+from tests.fleet.default_group.launching import launch
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+SCRIPT = """
+import json, os, sys, torch, shoal, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+faults = json.loads(sys.argv[1])
+here, name = os.path.dirname(__file__), os.environ["SHOAL_WORKER"]
+shoal.init_process_group()
+dist.init_process_group("gloo")
+x = torch.randn(96, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+scale = 1
+if faults.get("reads_rank"):
+    is_main = dist.get_rank() == 0
+    if is_main:
+        log = open(f"{here}/steps", "a", buffering=1)
+    scale = x[dist.get_rank() :: dist.get_world_size()].abs().sum()
+    dist.all_reduce(scale)
+    scale /= x.numel()
+dist.barrier()
+data = TensorDataset(x / scale, x.sum(1, keepdim=True))
+loader = DataLoader(data, 12 // dist.get_world_size(), sampler=DistributedSampler(data))
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).double())
+optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=3 * len(loader))
+fleet = shoal.init(model, optimizer, batch_policy="split:12")
+for epoch in fleet.epochs(3):
+    loader.sampler.set_epoch(epoch)
+    for inputs, targets in fleet.batches(loader):
+        if fleet.step_count == faults.get(name):
+            os.kill(os.getpid(), 9)
+        loss = torch.nn.functional.mse_loss(model(inputs), targets)
+        if len(inputs) > faults.get("memory", 12):
+            torch.empty(2**60, dtype=torch.uint8)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        scheduler.step()
+        if faults.get("reads_rank") and dist.get_rank() == 0:
+            log.write(f"{fleet.step_count} {is_main}\\n")
+        if fleet.step_count == faults.get("stop") and dist.get_rank() == 0:
+            fleet._session.recorder.event({"kind": "stop_step"})
+        if fleet.step_count == faults.get("stop"):
+            fleet._world.request_leave()
+"""
+
+RESTARTS_AT_ZERO = """
+import os, torch, shoal, torch.distributed as dist
+shoal.init_process_group()
+torch.seed()
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01 * dist.get_world_size())
+fleet = shoal.init(model, optimizer)
+for x in fleet.steps(torch.ones(64, 4), local_batch=4, max_steps=100_000):
+    fleet.backward(model(x).square().mean())
+    fleet.step()
+    if os.environ["SHOAL_WORKER"] == "w2":
+        fleet.stop()
+    elif fleet.workers == 1:
+        os.kill(os.getpid(), 9)
+"""
+
+
+def train(directory, *options, **faults):
+    (directory / "train.py").write_text(SCRIPT)
+    return launch(directory, *options, directory / "train.py", json.dumps(faults))
+
+
+def read_weights(directory):
+    return load_file(directory / "run/model.safetensors")
+
+
+def list_events(directory, kind):
+    return [event for event in read_events(directory / "run") if event["kind"] == kind]
+
+
+def list_warnings(log):
+    """Leave out those about a stored rank or size, which the script has."""
+    return re.findall(r"(?i)^(?!.* is now ).*warning.*$", log, re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """The weights without and with the set-up's all-reduce."""
+    weights = []
+    for reads_rank in (False, True):
+        directory = tmp_path_factory.mktemp("undisturbed")
+        code, log = train(directory, "--workers", 1, reads_rank=reads_rank)
+        assert code == 0, log
+        weights.append(read_weights(directory))
+    return weights
+
+
+def test_resumes_on_fewer_and_more_workers_see_the_first_size(tmp_path, undisturbed):
+    launches = [
+        train(tmp_path, "--workers", 3, reads_rank=True, stop=3),
+        train(tmp_path, "--resume", "--workers", 1, reads_rank=True, stop=11),
+        train(tmp_path, "--resume", "--workers", 4, reads_rank=True),
+    ]
+    assert [code for code, _ in launches] == [75, 75, 0], launches
+    torch.testing.assert_close(read_weights(tmp_path), undisturbed[True])
+    assert [event["workers"] for event in list_events(tmp_path, "start_size")] == [3]
+    assert [line for _, log in launches for line in list_warnings(log)] == []
+
+
+def test_a_restart_at_step_zero_keeps_the_first_launchs_settings(tmp_path):
+    """One worker leaves and the other is killed, before any checkpoint. Each start draws a new seed."""
+    (tmp_path / "train.py").write_text(RESTARTS_AT_ZERO)
+    options = "--workers", "1:2", "--scaling", "auto", "--script", tmp_path / "leave.toml"
+    (tmp_path / "leave.toml").write_text("[[event]]\nat_step = 2\nleave = 1\n")
+    code, log = launch(tmp_path, *options, tmp_path / "train.py")
+    assert code == 0 and re.findall(r"reference batch of (\d+)", log) == ["8", "8"], log
+    described = [event["config"] for event in list_events(tmp_path, "describe")]
+    assert len({(each["seed"], *each["optimizer"]["lr"]) for each in described}) == 1
+    assert described[-1]["step"] == 1 and described[-1]["workers"] == 1
+
+
+def test_no_step_runs_without_a_worker_that_started_as_rank_zero(tmp_path, undisturbed):
+    """Rank 0 is killed without a replacement twice. The second time, only one worker survives."""
+    options = "--workers", 3, "--max-restarts", 0
+    code, log = train(tmp_path, *options, reads_rank=True, w0=5, w3=13)
+    assert code == 0 and re.findall(r"Restarting (\w+) as rank 0", log) == ["w2", "w1"], log
+    assert (tmp_path / "steps").read_text().splitlines() == [f"{n} True" for n in range(1, 25)]
+    torch.testing.assert_close(read_weights(tmp_path), undisturbed[True])
+
+
+def test_survivors_without_enough_memory_lose_no_step_and_wait_for_the_replacement(
+    tmp_path, undisturbed
+):
+    code, log = train(tmp_path, "--workers", 3, w2=5, memory=4)
+    assert code == 0 and log.count("the run waits until it has 3") == 1, log
+    assert [event["step"] for event in list_events(tmp_path, "resume")] == [5]
+    torch.testing.assert_close(read_weights(tmp_path), undisturbed[False])
+
+
+def test_a_lack_of_memory_after_a_shrink_stops_with_a_remedy_that_works(tmp_path, undisturbed):
+    code, log = train(tmp_path, "--workers", 2, "--max-restarts", 0, w1=5, memory=6)
+    assert code == 75 and "--workers 2:2" in log, log
+    assert len(list_events(tmp_path, "worker_started")) == 2
+    remedy = re.search(r"resume with (--global-batch) (\d+)", log).groups()
+    code, log = train(tmp_path, "--resume", "--workers", 1, *remedy, memory=6)
+    assert code == 0, log
+    assert [event["step"] for event in list_events(tmp_path, "resume")] == [5]
+    torch.testing.assert_close(read_weights(tmp_path), undisturbed[False])
