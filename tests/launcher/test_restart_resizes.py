@@ -116,6 +116,33 @@ def test_without_placeholders_a_resize_says_once_what_changes(start):
             assert text.count(part) == 1, part
 
 
+def test_later_resizes_and_resumes_do_not_repeat_it(start, tmp_path):
+    run = start(4)
+    train_past_checkpoint(run)
+    assert "If the script divides a total among its ranks" in run.resize(2)
+    train_past_checkpoint(run, 20)
+    assert "batch" not in run.resize(1)
+    assert run.sizes == [4, 2, 1] and run.out.count("{accumulation}") == 1
+    store_events(tmp_path, *run.list_events("trained_size"))
+    resumed = start(3, resume=True).out
+    assert "from 2 to 3 workers." in resumed and "batch" not in resumed
+
+
+def test_every_size_is_told_the_first_accumulation(start, tmp_path):
+    run = start(4, **HELD)
+    told = [run.modes.attempt.order_accumulation]
+    for step, size in ((10, 1), (20, 4), (30, 2)):
+        train_past_checkpoint(run, step)
+        run.resize(size)
+        told.append(run.modes.attempt.order_accumulation)
+    assert told == [0, 2, 0, 2]
+    run.train(1)
+    store_events(tmp_path, *run.list_events("trained_size"))
+    assert start(1, resume=True, **HELD).modes.attempt.order_accumulation == 2
+    store_size(tmp_path, 2)  # A release has ordered the samples for its last size.
+    assert start(1, resume=True, **HELD).modes.attempt.order_accumulation == 4
+
+
 def test_a_resume_at_another_size_says_so_too(start, tmp_path):
     store_size(tmp_path, 2)
     (tmp_path / "step_5").touch()

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from shoal.launcher.worker import script_traits
+from shoal.launcher.worker.length_groups import keep_length_groups
 from shoal.launcher.worker.script_link import ScriptLink
 
 
@@ -60,6 +61,31 @@ def test_a_schedule_that_accelerate_steps_once_per_worker_is_noticed(
     module.AcceleratedScheduler(inner, [], **options).step()
     assert bool(found) is counts_workers
     assert inner.last_epoch == 1 and module.AcceleratedScheduler.step is original
+
+
+@pytest.mark.slow
+def test_length_groups_keep_their_order_at_another_accumulation(tmp_path):
+    module = pytest.importorskip("transformers.trainer")
+    data = [{"input_ids": [n] * (1 + n * 37 % 101)} for n in range(1600)]
+
+    def list_order(accumulation):
+        arguments = module.TrainingArguments(
+            tmp_path,
+            per_device_train_batch_size=4,
+            gradient_accumulation_steps=accumulation,
+            train_sampling_strategy="group_by_length",
+            use_cpu=True,
+        )
+        trainer = module.Trainer(torch.nn.Linear(1, 1), arguments, train_dataset=data)
+        return list(trainer._get_train_sampler())
+
+    first = list_order(1)
+    assert list_order(2) != first
+    undo = keep_length_groups(module, first_accumulation=1, accumulation=2)
+    try:
+        assert list_order(2) == first
+    finally:
+        undo()
 
 
 @pytest.mark.slow

@@ -220,6 +220,11 @@ TRANSFORMERS = PrivateNames(
         "training_args:TrainingArguments": "_n_gpu _setup_devices",
     },
 )
+TRAIN_SAMPLER = PrivateNames(
+    "transformers",
+    {"trainer:Trainer": "_get_train_sampler"},
+    "If the trainer groups its samples by length, this resize repeats some and skips others.",
+)
 TRANSFORMER_BLOCKS = PrivateNames(
     "transformers.modeling_utils",
     {":PreTrainedModel": "_no_split_modules"},

@@ -83,16 +83,19 @@ def judge_trial(trial: Trial, ending: Ending, *, can_return: bool) -> Verdict:
 
 
 def describe_batch_change(old_size: int, size: int, *, schedule_counts_workers: bool) -> str:
-    """Say what another size does to a script that has no ``{accumulation}``."""
+    """Say what another size can do to a script that has no ``{accumulation}``. Its batch is unknown."""
     change = (
-        f"With a batch per worker, the global batch becomes {Fraction(size, old_size)} times what it "
-        "was. The learning rate is not adjusted. A data position that is stored in steps moves, so the "
-        "script may skip or repeat samples, or end early."
+        "shoal does not know the script's batch. If the script divides a total among its ranks, its steps "
+        f"stay the same. If it has a batch per worker, the global batch becomes {Fraction(size, old_size)} "
+        "times what it was, and the learning rate is not adjusted. An epoch or a data position that it "
+        "computes from its count of steps then moves, so it may skip or repeat samples, or end early."
     )
     if schedule_counts_workers:
-        return f"{change} To keep the position, let the script save only at the end of an epoch."
+        return (
+            f"{change} Such a script needs a fixed size, as with --workers {old_size}:{old_size}."
+        )
     return (
-        f"{change} A schedule in steps ends too early or too late. To keep the batch and the steps, "
+        f"{change} A schedule in steps then ends too early or too late. For a batch per worker, "
         f"{HOW_TO_HOLD_BATCH}. A script that saves each rank's share of the data needs a fixed size."
     )
 

@@ -61,7 +61,7 @@ class ResizeCoordinator:
 
     Args:
         record: Logs an event. Only the methods that the main thread calls use it.
-        trained: From :func:`find_trained_size`.
+        events: Those of the run's earlier launches.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class ResizeCoordinator:
         modes: ModeService,
         checkpoints: ScriptCheckpoints,
         record: Callable[..., None],
-        trained: TrainedSize | None,
+        events: Sequence[Mapping[str, Any]],
         wall_clock: Callable[[], float],
     ) -> None:
         self._config = config
@@ -79,8 +79,13 @@ class ResizeCoordinator:
         self._modes = modes
         self._checkpoints = checkpoints
         self._record = record
-        self._trained = trained
+        self._trained = find_trained_size(events)
         self._wall_clock = wall_clock
+        stored = [event for event in events if event.get("kind") == "trained_size"]
+        self._has_described_change = len({event["workers"] for event in stored}) > 1
+        # An earlier release let the order follow each size.
+        last = self._trained.workers if self._trained else 0
+        self._order_size: int = stored[-1].get("order_workers", last) if stored and last else last
 
         self._lock = threading.RLock()
         self._requested = NO_LIMIT  # a smaller size, until the workers beyond it are dismissed
@@ -217,6 +222,8 @@ class ResizeCoordinator:
             self._update_trial(attempt.size)
             attempt.is_trial = self._trial is not None
             split = self._config.batch_split
+            if split and self._config.holds_batch and self._order_size not in (0, attempt.size):
+                attempt.order_accumulation = split.count_accumulation(self._order_size)
             if split and self._config.holds_batch and last.size != attempt.size:
                 self._note(
                     f"The global batch of {split.global_batch} is {count_workers(attempt.size)} × "
@@ -238,7 +245,10 @@ class ResizeCoordinator:
                 self._trial = Trial(size=size, old_size=trained.workers, added_local=added_local)
             if not self._config.holds_batch:
                 sizes = f"from {trained.workers} to {count_workers(size)}"
-                self._note(f"The size changes {sizes}. {self._describe_batch(trained, size)}")
+                self._note(
+                    f"The size changes {sizes}. {self._describe_batch(trained, size)}".strip()
+                )
+                self._has_described_change = True
 
     def _describe_batch(self, trained: TrainedSize, size: int) -> str:
         split = self._config.batch_split
@@ -247,6 +257,8 @@ class ResizeCoordinator:
                 f"The global batch stays {split.global_batch}, with an accumulation of "
                 f"{split.count_accumulation(size)}."
             )
+        if self._has_described_change:
+            return ""
         return resize_policy.describe_batch_change(
             trained.workers, size, schedule_counts_workers=trained.schedule_counts_workers
         )
@@ -289,9 +301,11 @@ class ResizeCoordinator:
         if trained == self._trained:
             return
         self._trained = trained
+        self._order_size = self._order_size or trained.workers
         self._record(
             "trained_size",
             workers=trained.workers,
+            order_workers=self._order_size,
             schedule_counts_workers=trained.schedule_counts_workers,
         )
         may_change = self._config.may_restart and self._config.minimum < self._config.maximum

@@ -41,7 +41,7 @@ from shoal.launcher.script_checkpoints import ScriptCheckpoints
 from shoal.launcher.supervisor.checkpoint_wait import count_unsaved
 from shoal.launcher.supervisor.exit_handler import FAILURE_DRAIN_SECONDS, ExitHandler
 from shoal.launcher.supervisor.resize_policy import Ending, Verdict
-from shoal.launcher.supervisor.resizes import ResizeCoordinator, find_trained_size
+from shoal.launcher.supervisor.resizes import ResizeCoordinator
 from shoal.launcher.supervisor.stalls import StallDetector
 from shoal.launcher.worker.exit_line import read_last_message
 from shoal.launcher.worker.processes import last_traceback
@@ -112,9 +112,8 @@ class RestartCoordinator:
         self._earlier_checkpoint = None if config.takeover else self._checkpoints.find_newest()
         self._has_stepped = config.takeover  # in an attempt that has ended
         self._has_given_up = False
-        trained = find_trained_size(events)
         self._resizes = ResizeCoordinator(
-            config, registry, modes, self._checkpoints, outputs.record, trained, wall_clock
+            config, registry, modes, self._checkpoints, outputs.record, events, wall_clock
         )
         modes.request_size = self._resizes.request
         self._steps_at_failure = 0

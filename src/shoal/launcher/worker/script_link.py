@@ -27,9 +27,10 @@ from shoal._support.setup_end import end_setup
 from shoal.errors import ResumableStop, ShoalError
 from shoal.integrations.adapt import is_adapting
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
-from shoal.launcher.size_placeholders import fill_placeholders
+from shoal.launcher.size_placeholders import ACCUMULATION, fill_placeholders
 from shoal.launcher.worker import script_traits
 from shoal.launcher.worker.generators import separate_generators
+from shoal.launcher.worker.length_groups import keep_length_groups
 from shoal.launcher.worker.trainers import find_running_trainer
 
 if TYPE_CHECKING:
@@ -144,6 +145,9 @@ class ScriptLink:
             self._enter_restart_mode()
         if pattern := reply.get("claimed_pattern"):
             self._claim_checkpoints(pattern)
+        if first := reply.get("order_accumulation"):
+            present = int(reply["placeholders"][ACCUMULATION])
+            after_import("transformers.trainer", lambda m: keep_length_groups(m, first, present))
         # An adapter has to keep its framework from creating a process group, before it is called.
         after_import("shoal.integrations.base", lambda _module: self._become_elastic())
         arguments = [*arguments, *reply["arguments"]]
