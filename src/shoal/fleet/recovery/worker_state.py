@@ -585,7 +585,7 @@ class WorkerState:
         self._fleet_resumed_at = progress.step if state.get("resumed") else -1
         self.evaluation.load_state_dict(state["evaluation"])
         with self._keeping_own_buffers(has_own=has_own_buffers):
-            self.parts.load(_read_parts(state))
+            self.parts.load(_read_parts(state), are_initial=is_initial and self.begun_epoch < 0)
         if executor.loss_scale is not None and state.get("loss_scale"):
             executor.loss_scale = LossScale(**state["loss_scale"])
 

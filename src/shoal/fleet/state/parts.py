@@ -72,6 +72,7 @@ class Part:
         is_compared: whether the replica check expects a shared part to be equal on all workers.
         is_undone: whether :class:`~shoal.fleet.recovery.rollback.Rollback` restores it after repeated code.
         is_copied_each_step: whether that includes what a failed step did before its backward pass.
+        keeps_initial: whether each starting worker keeps its own value, instead of getting the first one's.
         runs_hooks: whether ``save`` runs a framework's checkpoint hooks, and is called only when it must be.
         list_objects: returns the script's objects that it covers.
         read_hook_results: runs the script's save hooks and returns the values that they store.
@@ -96,6 +97,7 @@ class Part:
     on_unequal: Callable[[str], None] | None = None
     source: object = None
     inspect: Callable[[], Any] | None = None
+    keeps_initial: bool = False
 
     @classmethod
     def from_object(cls, name: str, obj: Any, **options: Any) -> Part:
@@ -188,6 +190,7 @@ class PartList:
     def __init__(self) -> None:
         self._parts: dict[str, Part] = {}
         self.unclaimed: dict[str, Any] = {}
+        self._are_initial = False
         self.on_added: list[Callable[[Part], None]] = []
 
     def __iter__(self) -> Iterator[Part]:
@@ -209,8 +212,7 @@ class PartList:
         """Add a part, and give it the run's state if that has arrived already."""
         self.check_name(part.name)
         self._parts[part.name] = part
-        if part.name in self.unclaimed:
-            part.load(self.unclaimed.pop(part.name))
+        self._claim(part)
         for callback in self.on_added:
             callback(part)
 
@@ -222,12 +224,22 @@ class PartList:
         """Return the script's objects that the parts cover."""
         return [each for part in self for each in part.list_objects()]
 
-    def load(self, states: Mapping[str, Any]) -> None:
-        """Load a checkpoint's or a peer's states, and keep those that have no part yet."""
+    def load(self, states: Mapping[str, Any], *, are_initial: bool = False) -> None:
+        """Load a checkpoint's or a peer's states, and keep those that have no part yet.
+
+        Args:
+            are_initial: whether they hold only what a worker's set-up has made.
+        """
+        self._are_initial = are_initial
         self.unclaimed = dict(states)
         for part in sorted(self, key=lambda part: part.origin is Origin.MODEL):
-            if part.name in self.unclaimed:
-                part.load(self.unclaimed.pop(part.name))
+            self._claim(part)
+
+    def _claim(self, part: Part) -> None:
+        if part.name in self.unclaimed:
+            state = self.unclaimed.pop(part.name)
+            if not (self._are_initial and part.keeps_initial):
+                part.load(state)
 
 
 def save_parts(parts: Iterable[Part]) -> dict[str, Any]:
