@@ -1,10 +1,15 @@
 """A resume between two epochs keeps the order of a script that replaces its sampler."""
 
+import functools
+import itertools
+import types
+
 import pytest
 import torch
 from torch.utils.data import DataLoader, RandomSampler, WeightedRandomSampler
 
 import shoal
+from tests.printed import list_warnings
 
 EPOCHS = 6
 SAMPLES = torch.arange(8.0).unsqueeze(1)
@@ -59,6 +64,7 @@ def train(get_loader, epochs, run_dir):
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     with shoal.init(model, optimizer, run_dir=run_dir, resume=True) as fleet:
+        fleet.ignore_state("orders")
         for epoch in fleet.epochs(epochs):
             for batch in fleet.batches(get_loader(epoch)):
                 orders.append(batch.tolist())
@@ -105,3 +111,62 @@ def test_a_kept_sampler_that_was_started_again_is_reported(tmp_path, caplog):
     found, plain = list_orders(lambda: replace_samplers({0: 0, 1: 0}), 2, tmp_path)
     assert found[2] != plain[2]
     assert caplog.text.count("started it again, so epoch 2 probably") == 1
+
+
+def make_loader(generator=None):
+    return DataLoader(SAMPLES, 8, shuffle=True, generator=generator or seeded(0))
+
+
+def create_in_each_epoch():
+    return lambda epoch: make_loader()
+
+
+def keep_only_the_generator():
+    generator = seeded(0)
+    return lambda epoch: make_loader(generator)
+
+
+def keep_it_in_an_iterator():
+    generators = itertools.repeat(seeded(0))
+    return lambda epoch: make_loader(next(generators))
+
+
+def cache_in_an_attribute():
+    data = types.SimpleNamespace(loader=None)
+
+    def get_loader(epoch):
+        data.loader = data.loader or make_loader()
+        return data.loader
+
+    return get_loader
+
+
+def cache_in_a_function():
+    cached = functools.cache(make_loader)
+    return lambda epoch: cached()
+
+
+def cache_in_a_dict():
+    loaders = {}
+    return lambda epoch: loaders.setdefault("train", make_loader())
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        create_in_each_epoch,
+        keep_only_the_generator,
+        keep_it_in_an_iterator,
+        cache_in_an_attribute,
+        cache_in_a_function,
+        cache_in_a_dict,
+    ],
+)
+@pytest.mark.fast_cases(2)
+def test_after_one_epoch_only_a_sampler_that_the_body_creates_starts_again(
+    set_up, tmp_path, caplog
+):
+    found, plain = list_orders(set_up, 1, tmp_path)
+    assert found == plain
+    if set_up is create_in_each_epoch:
+        assert list_warnings(caplog) == []

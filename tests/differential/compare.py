@@ -16,13 +16,12 @@ import torch
 
 from shoal import UsageError
 from tests.differential import loops
-from tests.differential.script import EPOCHS, Case
+from tests.differential.script import Case
 
 # The known differences. A script may differ only if it has one of them and shoal says so.
 LOST_STATE = "was lost before the idle ones had its state"
 LATE_PROCESSES = "Persistent loader processes do not see"
 RESTARTED_PROCESSES = "gets new loader processes in each epoch"
-CONTINUED_SAMPLER = "so epoch 1 probably had another order"
 
 
 def assert_same(name, found, expected):
@@ -51,18 +50,15 @@ def compare(case):
             raise
         finally:
             logging.getLogger("shoal").removeHandler(log)
-    lost, late, restarted, reordered = (
+    lost, late, restarted = (
         any(text in record.getMessage() for record in log.buffer)
-        for text in (LOST_STATE, LATE_PROCESSES, RESTARTED_PROCESSES, CONTINUED_SAMPLER)
+        for text in (LOST_STATE, LATE_PROCESSES, RESTARTED_PROCESSES)
     )
     assert not lost or case.fault in ("kill", "replace"), "a false warning about a lost worker"
     # A new worker cannot tell that each random subset has its own loader.
     assert not late or (case.persistent and case.epoch_start in ("change_data", "random_subset"))
     assert not restarted or (case.persistent and case.data == "resumable_stream")
-    if reordered:
-        assert case.fault == "stop" and case.epoch_start in ("new_loader", "random_subset")
-        assert case.fault_step * EPOCHS == len(plain[1]), "a false warning about the order"
-    if lost or reordered or (changes_persistent_data and (late or restarted)):
+    if lost or (changes_persistent_data and (late or restarted)):
         assert list(map(len, found[1])) == list(map(len, plain[1])), "the steps have other sizes"
         return
     if case.draws_globally:

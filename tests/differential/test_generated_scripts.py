@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.differential.compare import CONTINUED_SAMPLER, compare
+from tests.differential.compare import compare
 from tests.differential.script import Case
 from tests.nightly import draw_seeds
 
@@ -43,15 +43,12 @@ def test_rare_script_gives_the_plain_result(name):
 
 
 @pytest.mark.parametrize(
-    ("sampler", "epoch_start", "warns"),
-    [("random", "new_loader", True), ("random", "none", False), ("indices", "new_loader", False)],
+    ("sampler", "epoch_start"),
+    [("random", "new_loader"), ("random", "none"), ("indices", "new_loader")],
 )
 @pytest.mark.fast_cases(1)
-def test_a_resume_after_the_first_epoch_warns_if_it_changed_the_order(
-    sampler, epoch_start, warns, caplog
-):
+def test_a_resume_after_the_first_epoch_keeps_the_order(sampler, epoch_start):
     compare(Case(sampler=sampler, epoch_start=epoch_start, fault="stop", fault_step=4, workers=2))
-    assert (CONTINUED_SAMPLER in caplog.text) == warns
 
 
 @pytest.mark.slow

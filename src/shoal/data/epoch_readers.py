@@ -38,6 +38,7 @@ from shoal.data.order import MAX_SAMPLES
 from shoal.data.randomness import SampleRandomness, sample_seed
 from shoal.data.reading import IndexRequest, InterleavedStep, Request
 from shoal.data.resumed_sampler import ResumedSampler, checksum_seeds
+from shoal.data.sampler_shares import keeping_shares
 from shoal.data.sources import Collate, runs_user_code, source_of
 from shoal.data.streams import (
     Stream,
@@ -81,6 +82,8 @@ class EpochReader(ABC):
         checksum: a label for what was last read, and its CRC. Equal labels must have equal CRCs.
         next_epoch: the first epoch that this worker has not read.
         interleaved: the current step, if a sampler's indices are dealt to its micro-batches in turn.
+        is_new_in_loop: tells whether the script is known to have created the loader, with its samplers and
+            generators, in the loop over the epochs.
     """
 
     def __init__(self, settings: LoaderSettings, progress: DataProgress) -> None:
@@ -89,6 +92,7 @@ class EpochReader(ABC):
         self.checksum = ("", 0)
         self.next_epoch = 0
         self.interleaved: InterleavedStep | None = None
+        self.is_new_in_loop: Callable[[], bool] = lambda: False
 
     @property
     def length(self) -> int | None:
@@ -96,9 +100,14 @@ class EpochReader(ABC):
         return None
 
     @property
-    def is_split_by_rank(self) -> bool:
-        """Whether DDP's ranks would take this epoch's indices in turn."""
-        return self.settings.is_split_by_rank
+    def has_rank_batches(self) -> bool:
+        """Whether this epoch's batches are those that a batch sampler gives DDP's ranks, in turn."""
+        return False
+
+    @property
+    def sampling(self) -> LoaderSettings:
+        """The settings with which the run draws from the sampler."""
+        return self.settings
 
     @property
     def boundaries(self) -> list[int] | None:
@@ -154,7 +163,11 @@ class EpochReader(ABC):
 
 
 class DatasetReader(EpochReader):
-    """Reads a map-style data set in its own order, shoal's or a sampler's."""
+    """Reads a map-style data set in its own order, shoal's or a sampler's.
+
+    Args:
+        keeps_ranks: whether a batch sampler around a ``DistributedSampler`` makes DDP's batches.
+    """
 
     def __init__(
         self,
@@ -162,8 +175,11 @@ class DatasetReader(EpochReader):
         progress: DataProgress,
         *,
         restores: bool = False,
+        keeps_ranks: bool = False,
     ) -> None:
         super().__init__(settings, progress)
+        self._keeps_ranks = keeps_ranks
+        self._sampled_ranks: int | None = None
         self._dataset = settings.indexable()
         self._restores = restores
         self._shards = 0
@@ -204,6 +220,21 @@ class DatasetReader(EpochReader):
         self._shards = shards
         self.draws.divide(shards)
 
+    @property
+    def sampling(self) -> LoaderSettings:
+        return replace(self.settings, batch_ranks=self._find_batch_ranks() or 1)
+
+    def _find_batch_ranks(self) -> int | None:
+        """Return the ranks as which the run draws from a batch sampler, or None before its first one.
+
+        They decide the order, so a resume at another size keeps them. Up to 0.6, there was always one.
+        """
+        last = self.progress.data
+        ranks = last.get("ranks", 1 if "epoch" in last else None)
+        if ranks is None and self.settings.wraps_ranks:
+            return self.settings.wrapped_ranks if self._keeps_ranks else 1
+        return ranks
+
     def _count_positions(self) -> int:
         settings = self.settings
         if settings.sampler is None:
@@ -239,7 +270,7 @@ class DatasetReader(EpochReader):
 
     def _count_missed(self, epoch: int) -> int:
         """Count the epochs in which the run used this sampler or generator, and this worker did not."""
-        settings, last = self.settings, self.progress.data
+        settings, last = self.sampling, self.progress.data
         since = last.get("since", 0)
         missed = max(0, epoch - max(since, self.next_epoch))
         if missed and settings.sampler is not None and not may_remember_epochs(settings):
@@ -257,11 +288,16 @@ class DatasetReader(EpochReader):
 
     def _is_new_at_resume(self, since: int, checksum: int | None) -> bool:
         """Whether the script has replaced the sampler for this worker's first epoch, which has not begun."""
-        settings, last = self.settings, self.progress.data
+        settings, last = self.sampling, self.progress.data
         seed, epoch = self.progress.seed, self.progress.epoch
         if since == epoch - 1:
             self._resumed = ResumedSampler(
-                settings, seed=seed, epoch=epoch, checksum=checksum, stored=last
+                settings,
+                seed=seed,
+                epoch=epoch,
+                checksum=checksum,
+                stored=last,
+                is_new_in_loop=self.is_new_in_loop,
             )
             return self._resumed.is_new
         # Another order alone proves nothing, because the script may change a kept sampler's weights.
@@ -306,10 +342,9 @@ class DatasetReader(EpochReader):
         return sampled.boundaries if sampled else None
 
     @property
-    def is_split_by_rank(self) -> bool:
-        if self.settings.samples_batches and (sampled := self._enter_epoch()):
-            return sampled.is_split_by_rank
-        return self.settings.is_split_by_rank
+    def has_rank_batches(self) -> bool:
+        sampled = self._enter_epoch() if self.settings.samples_batches else None
+        return sampled is not None and sampled.has_rank_batches
 
     @property
     def rereads(self) -> bool:
@@ -363,6 +398,9 @@ class DatasetReader(EpochReader):
             self.draws.divide(self._shards)
             if settings.sampler is not None and not may_remember_epochs(settings):
                 self._epoch = -1
+        if settings.wraps_ranks and self._sampled_ranks != self._find_batch_ranks():
+            self._sampled_ranks = self._find_batch_ranks()
+            self._epoch = -1  # This worker may have drawn before it got the run's record.
         if epoch != self._epoch:
             if self._epoch >= 0 and self._refreshed_for < epoch and progress.sets_differ:
                 self._check_skipped_epoch_start()
@@ -393,7 +431,12 @@ class DatasetReader(EpochReader):
                     "one worker, resume at the earlier size. Do not register what the sampler changes "
                     "as it draws, because a new worker repeats its earlier epochs."
                 )
-            progress.data = {"epoch": epoch, "checksum": checksum, "since": last.get("since", 0)}
+            progress.data = {
+                "epoch": epoch,
+                "checksum": checksum,
+                "since": last.get("since", 0),
+                "ranks": self._find_batch_ranks(),
+            }
             progress.data |= self._generator_states
             if "replaced" in last:
                 progress.data["replaced"] = last["replaced"]
@@ -448,7 +491,7 @@ class DatasetReader(EpochReader):
         last, seed = self.progress.data, self.progress.seed
         is_from_0_2 = last.get("epoch") == epoch and "since" not in last
         sampled = run_sampler(
-            self.settings, seed=seed, epoch=epoch, missed=missed, forces_epoch=is_from_0_2
+            self.sampling, seed=seed, epoch=epoch, missed=missed, forces_epoch=is_from_0_2
         )
         if self.size not in (len(sampled.indices), MAX_SAMPLES):
             raise UsageError(
@@ -678,8 +721,9 @@ class EvaluationReader:
             settings = replace(settings, dataset=samples, is_loader=True)
         elif is_permutation(settings.sampler, settings.dataset):
             settings = replace(settings, sampler=None)
-        self._reader = DatasetReader(settings, progress, restores=True)
-        self._boundaries = self._reader.boundaries
+        with keeping_shares():  # The reader draws once, here, for all the sampler's ranks.
+            self._reader = DatasetReader(settings, progress, restores=True)
+            self._boundaries = self._reader.boundaries
         self.chunk = 1 if settings.is_prebatched else settings.batch_size or local_batch
         self.n = len(self._boundaries) - 1 if self._boundaries else self._reader.length
         self.rows = 0

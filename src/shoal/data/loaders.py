@@ -13,9 +13,10 @@ import operator
 import random
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from itertools import accumulate, chain, zip_longest
 from typing import Any, Literal, cast, get_args
 
@@ -154,6 +155,8 @@ class LoaderSettings:
         indexes_lists: the data set takes each of those batches as one index.
         persistent_loader: the DataLoader, if it has ``persistent_workers``. Another one starts new processes.
         wrapper: the user's object around the DataLoader, which changes each batch.
+        batch_ranks: a batch sampler that :attr:`wraps_ranks` runs as each of this many ranks. With 1, it
+            runs once over all indices.
     """
 
     dataset: Any
@@ -168,6 +171,7 @@ class LoaderSettings:
     sampler: Any = None
     samples_batches: bool = False
     indexes_lists: bool = False
+    batch_ranks: int = 1
     generator: torch.Generator | None = None
     prefetch_factor: int = 2
     pin_memory: bool = False
@@ -200,6 +204,17 @@ class LoaderSettings:
         return max(count_ranks(self.sampler), count_ranks(inner))
 
     @property
+    def wraps_ranks(self) -> bool:
+        """Whether a batch sampler has no rank of its own, and draws from a sampler that has."""
+        ranked = _list_ranked(self.sampler) if self.samples_batches else []
+        return bool(ranked) and ranked[0] is not self.sampler and self.worker_data != "shard"
+
+    @property
+    def wrapped_ranks(self) -> int:
+        """The number of ranks that the samplers inside a batch sampler were made for."""
+        return max(map(count_ranks, _list_ranked(self.sampler)), default=1)
+
+    @property
     def is_split_by_rank(self) -> bool:
         """Whether DDP's ranks would take the sampler's indices in turn."""
         has_ranks = isinstance(self.sampler, DistributedSampler) or count_ranks(self.sampler) > 1
@@ -209,7 +224,7 @@ class LoaderSettings:
     def drops_uneven_samples(self) -> bool:
         """Whether the sampler leaves out an epoch's last samples, so that all ranks get equally many."""
         return (
-            self.is_split_by_rank and _has_standard_length(self.sampler) and self.sampler.drop_last
+            self.is_split_by_rank and has_standard_length(self.sampler) and self.sampler.drop_last
         )
 
     def matches(self, other: LoaderSettings) -> bool:
@@ -229,7 +244,13 @@ class LoaderSettings:
 
     def epoch_sampler(self) -> Any:
         """Return the sampler whose indices this worker needs: those of all ranks, or of its shard."""
-        return self.sampler if self.worker_data == "shard" else unshard(self.sampler, self.dataset)
+        if self.worker_data == "shard":
+            return self.sampler
+        if self.batch_ranks == 1 or not self.wraps_ranks:
+            return unshard(self.sampler, self.dataset)
+        can_resize = all(map(has_standard_length, _list_ranked(self.sampler)))
+        ranks = self.batch_ranks if can_resize else self.wrapped_ranks
+        return _join_ranks(self.sampler, self.dataset, ranks)
 
 
 def parse_loader(
@@ -367,7 +388,7 @@ class SampledEpoch:
         indices: an array of objects if the data set takes keys other than integers.
         boundaries: each batch's offset and the total, for a batch sampler.
         generator: the loader's generator as it was before it gave the epoch's base seed.
-        is_split_by_rank: a batch sampler has only cut a ``DistributedSampler``'s order into equal batches.
+        has_rank_batches: the batches are those of DDP's ranks, in turn.
     """
 
     epoch: int
@@ -375,15 +396,14 @@ class SampledEpoch:
     boundaries: list[int] | None
     checksum: int
     generator: torch.Generator | None
-    is_split_by_rank: bool = False
+    has_rank_batches: bool = False
 
 
 def unshard(sampler: Any, dataset: Any) -> Any:
     """Undo a sampler's split between ranks, since shoal splits each step itself."""
     if count_ranks(sampler) > 1:
-        if not _has_standard_length(sampler):
-            kind = _SizedRanks if isinstance(sampler, Sized) else _AllRanks
-            return kind(sampler, dataset)
+        if not has_standard_length(sampler):
+            return _join_ranks(sampler, dataset, count_ranks(sampler))
         whole: Any = copy.copy(sampler)  # as one rank, it needs no padding
         whole.num_replicas, whole.rank = 1, 0
         whole.num_samples = whole.total_size = len(whole.dataset)
@@ -456,57 +476,127 @@ def count_ranks(sampler: Any) -> int:
     return ranks if isinstance(ranks, int) and "rank" in getattr(sampler, "__dict__", ()) else 1
 
 
-def _has_standard_length(sampler: Any) -> bool:
+def _list_ranked(sampler: Any) -> list[Any]:
+    """Return those of a sampler and the samplers inside it that split by rank, outermost first."""
+    layers = [sampler]
+    for layer in layers:
+        for name in _INNER_SAMPLERS:
+            inner = getattr(layer, "__dict__", {}).get(name)
+            if inner is not None and all(inner is not known for known in layers):
+                layers.append(inner)
+    return [s for s in layers if isinstance(s, DistributedSampler) or count_ranks(s) > 1]
+
+
+def find_standard_share(sampler: Any, rank: int, ranks: int) -> dict[str, int]:
+    """Return the attributes that torch gives a ``DistributedSampler`` for this rank."""
+    each, rest = divmod(len(sampler.dataset), ranks)
+    if rest and not sampler.drop_last:
+        each += 1
+    return {"rank": rank, "num_replicas": ranks, "num_samples": each, "total_size": each * ranks}
+
+
+def has_standard_length(sampler: Any) -> bool:
     """Whether this is a ``DistributedSampler`` whose ranks together draw one index per sample."""
     if not isinstance(sampler, DistributedSampler) or not hasattr(sampler, "dataset"):
         return False
-    dataset: Any = sampler.dataset
-    plain = DistributedSampler(dataset, sampler.num_replicas, 0, drop_last=sampler.drop_last)
-    return (len(sampler), sampler.total_size) == (len(plain), plain.total_size)
+    plain = find_standard_share(sampler, 0, sampler.num_replicas)
+    return (len(sampler), sampler.total_size) == (plain["num_samples"], plain["total_size"])
+
+
+@contextmanager
+def using_share(sampler: Any, share: Mapping[str, Any]) -> Generator[None]:
+    """Give a sampler other values of attributes such as ``rank``, and restore its own afterwards."""
+    own = {name: vars(sampler)[name] for name in share}
+    vars(sampler).update(share)
+    try:
+        yield
+    finally:
+        vars(sampler).update(own)
+
+
+def _join_ranks(sampler: Any, dataset: Any, ranks: int) -> _AllRanks:
+    kind = _SizedRanks if isinstance(sampler, Sized) else _AllRanks
+    return kind(sampler, dataset, ranks)
 
 
 class _AllRanks:
-    """Runs a sampler as each of its ranks, and takes their indices in turn."""
+    """Runs a sampler as each of its ranks, and takes their indices or batches in turn.
 
-    def __init__(self, sampler: Any, dataset: Any) -> None:
+    Attributes:
+        is_wrapper: whether only the samplers inside it have a rank.
+        begin_pass: called with each rank's sampler before it draws.
+    """
+
+    def __init__(self, sampler: Any, dataset: Any, ranks: int) -> None:
         self.sampler = sampler
+        self.is_wrapper = count_ranks(sampler) == 1
+        self.begin_pass: Callable[[Any], None] = lambda sampler: None
         self._dataset = dataset
+        self._ranks = ranks
 
     @property
     def generator(self) -> Any:
         return getattr(self.sampler, "generator", None)
 
     def __iter__(self) -> Iterator[Any]:
-        own_rank = self.sampler.rank
-        start = GlobalRandomState()
-        drawn = []
-        for rank in range(count_ranks(self.sampler)):
-            if rank != own_rank:
-                other = copy_sampler(self.sampler, self._dataset)
-                other.rank = rank
-                drawn.append(list(other))
-                start.restore()
-        # The script's sampler runs last, so every rank starts from its state, which advances once.
-        drawn.insert(own_rank, list(self.sampler))
-        if len(drawn[0]) > 1 and len({trees.checksum(each) for each in drawn}) == 1:
+        others = [self._draw_from_copy(rank) for rank in range(1, self._ranks)]
+        # The script's sampler runs last, so every rank starts from its state, which advances once. It
+        # runs as rank 0 on every worker, so that state stays equal.
+        drawn = [self._draw(self.sampler, 0), *others]
+        are_equal = bool(others) and all(
+            trees.checksum(d) == trees.checksum(drawn[0]) for d in others
+        )
+        if are_equal and len(drawn[0]) > 1 and not self._needs_rank():
             raise UsageError(
                 f"The sampler {type(self.sampler).__name__} fixed its share when it was created, so shoal "
                 "cannot get the other ranks' indices. Create it as rank 0 of 1: shoal splits each step."
             )
         return (index for turn in zip_longest(*drawn) for index in turn if index is not None)
 
+    def _needs_rank(self) -> bool:
+        """Whether a pass computes with its rank. Equal shares are then intended."""
+        usual = self._draw_from_copy(0)
+        try:
+            without_rank = self._draw_from_copy(object())
+        except Exception:
+            return True
+        return trees.checksum(without_rank) != trees.checksum(usual)
+
+    def _draw_from_copy(self, rank: Any) -> list[Any]:
+        start = GlobalRandomState()
+        try:
+            return self._draw(copy_sampler(self.sampler, self._dataset), rank)
+        finally:
+            start.restore()
+
+    def _draw(self, sampler: Any, rank: Any) -> list[Any]:
+        with self._acting_as(sampler, rank):
+            self.begin_pass(sampler)
+            # A batch sampler may reuse its list.
+            return [item.copy() if type(item) is list else item for item in sampler]
+
+    def _acting_as(self, sampler: Any, rank: Any) -> ExitStack:
+        shares = ExitStack()
+        for layer in _list_ranked(sampler):
+            if count_ranks(layer) == self._ranks:
+                shares.enter_context(using_share(layer, {"rank": rank}))
+            elif self.is_wrapper and has_standard_length(layer):  # The run began at another size.
+                share = find_standard_share(layer, rank, self._ranks)
+                shares.enter_context(using_share(layer, share))
+        return shares
+
 
 class _SizedRanks(_AllRanks):
     def __len__(self) -> int:
-        return sum(map(self._count_indices, range(count_ranks(self.sampler))))
+        return sum(map(self._count_indices, range(self._ranks)))
 
     def _count_indices(self, rank: int) -> int:
         other = copy.copy(self.sampler)
-        other.rank = rank
         for name, value in vars(self.sampler).items():
             if isinstance(value, GENERATORS):
                 setattr(other, name, copy.deepcopy(value))
-        return len(other)
+        with self._acting_as(other, rank):
+            return len(other)
 
 
 def draw_base_seed(settings: LoaderSettings, epoch: int) -> torch.Generator | None:
@@ -543,8 +633,15 @@ def _is_set_to(sampler: Any, epoch: int) -> bool:
 
 def _epoch_setters(sampler: Any) -> list[Any]:
     inner = getattr(sampler, "sampler", None)
+    if isinstance(sampler, _AllRanks) and sampler.is_wrapper:
+        return _epoch_setters(inner)
     nested = inner.sampler if isinstance(inner, _AllRanks) else None
     return [each for each in (sampler, inner, nested) if hasattr(each, "set_epoch")]
+
+
+def _set_epochs(sampler: Any, epoch: int, *, force: bool) -> None:
+    for setter in _epoch_setters(sampler):
+        set_epoch(setter, epoch, force=force)
 
 
 def may_remember_epochs(settings: LoaderSettings) -> bool:
@@ -572,15 +669,15 @@ def list_generators(settings: LoaderSettings) -> list[Any]:
     return [value for value in (settings.generator, *values) if isinstance(value, GENERATORS)]
 
 
+def list_random_state(settings: LoaderSettings) -> list[Any]:
+    """Return a loader's samplers and generators."""
+    samplers = [settings.sampler, getattr(settings.sampler, "sampler", None)]
+    return [part for part in (*samplers, *list_generators(settings)) if part is not None]
+
+
 def shares_random_state(one: LoaderSettings, other: LoaderSettings) -> bool:
     """Whether two loaders have a sampler or a generator in common."""
-
-    def parts(settings: LoaderSettings) -> set[int]:
-        samplers = [settings.sampler, getattr(settings.sampler, "sampler", None)]
-        found = [*samplers, *list_generators(settings)]
-        return {id(part) for part in found if part is not None}
-
-    return bool(parts(one) & parts(other))
+    return not set(map(id, list_random_state(one))).isdisjoint(map(id, list_random_state(other)))
 
 
 def predict_checksum(
@@ -621,7 +718,6 @@ def run_sampler(
             f"The sampler draws {len(sampler):,} indices in an epoch, and shoal holds them all in memory. "
             "Give it num_samples=len(dataset), and loop over fleet.steps, which starts new epochs."
         )
-    setters = _epoch_setters(sampler)
     # The script may have set this epoch already, but the missed ones need their own numbers.
     forces_epoch |= bool(missed) and _is_set_to(sampler, epoch)
     drawn: list[Any] = []
@@ -629,16 +725,17 @@ def run_sampler(
     for each in range(epoch - missed, epoch + 1):
         with SampleRandomness(seed, each) as randomness:
             randomness.at(MAX_SAMPLES)
-            for setter in setters:
-                set_epoch(setter, each, force=forces_epoch)
+            if isinstance(sampler, _AllRanks) and sampler.is_wrapper:
+                # Its set_epoch may cut the rank's share into batches.
+                sampler.begin_pass = partial(_set_epochs, epoch=each, force=forces_epoch)
+            else:
+                _set_epochs(sampler, each, force=forces_epoch)
             # DataLoader draws a base seed first, and the sampler may share its generator.
             generator = draw_base_seed(settings, each)
             drawn = [list(b) for b in sampler] if settings.samples_batches else list(sampler)
     _keep_state(settings.sampler, sampler)
     boundaries = None
-    is_split_by_rank = False
     if settings.samples_batches:
-        is_split_by_rank = settings.worker_data != "shard" and _cuts_ranks_order(sampler, drawn)
         boundaries = [0, *accumulate(len(batch) for batch in drawn if batch)]
         drawn = list(chain.from_iterable(drawn))
     checksum = zlib.crc32(repr(boundaries).encode())
@@ -648,16 +745,5 @@ def run_sampler(
     except TypeError:
         indices: Any = np.fromiter(drawn, object, len(drawn))
         checksum = trees.checksum(drawn, checksum)
-    return SampledEpoch(epoch, indices, boundaries, checksum, generator, is_split_by_rank)
-
-
-def _cuts_ranks_order(batch_sampler: Any, batches: list[list[Any]]) -> bool:
-    """Under DDP, each rank would then cut its own share of that order in the same way."""
-    inner = getattr(batch_sampler, "sampler", None)
-    if type(inner) is not DistributedSampler or not batches:  # A subclass's pass may have effects.
-        return False
-    order = list(inner)
-    size = len(batches[0])
-    if not all(isinstance(index, int) for index in batches[0]):
-        return False
-    return all(batch == order[i * size : (i + 1) * size] for i, batch in enumerate(batches))
+    has_rank_batches = settings.samples_batches and isinstance(sampler, _AllRanks)
+    return SampledEpoch(epoch, indices, boundaries, checksum, generator, has_rank_batches)

@@ -2,14 +2,53 @@
 
 from __future__ import annotations
 
+import functools
 import logging
+import threading
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
+from torch.utils.data import DataLoader
+
+from shoal._support.patches import Patch
 from shoal.data.loaders import LoaderSettings, predict_checksum
 
 _log = logging.getLogger(__name__)
+
+_CONSTRUCTOR = Patch(
+    "`DataLoader.__init__`",
+    active="in the first epoch's body after a resume between two epochs",
+    purpose="A sampler that the body creates starts again, and one that the script keeps continues.",
+)
+_lock = threading.Lock()
+_watchers: dict[int, set[int]] = {}  # Only tests have several fleets at once.
+
+
+@contextmanager
+def noting_new_loaders(ids: set[int]) -> Generator[None]:
+    """Keep the id of every ``DataLoader`` that the block has created in ``ids``, until it ends."""
+    create = vars(DataLoader)["__init__"]
+
+    @functools.wraps(create)
+    def create_and_note(loader: Any, *args: Any, **kwargs: Any) -> None:
+        create(loader, *args, **kwargs)
+        for each in list(_watchers.values()):
+            each.add(id(loader))
+
+    with _lock:
+        if not _watchers:
+            _CONSTRUCTOR.set(DataLoader, "__init__", create_and_note)
+        _watchers[id(ids)] = ids
+    try:
+        yield
+    finally:
+        ids.clear()
+        with _lock:
+            del _watchers[id(ids)]
+            if not _watchers:
+                _CONSTRUCTOR.undo()
 
 
 def checksum_seeds(stored: Mapping[str, Any]) -> int:
@@ -21,8 +60,9 @@ class ResumedSampler:
     """A kept sampler must first repeat the previous epoch, and a new one must not.
 
     A sampler that does not give the previous epoch's order is new. One that does is either kept or
-    created again with the same seed, and the two look alike in a new process. It counts as new if the
-    script did so one epoch earlier, and the next epoch checks that decision.
+    created again with the same seed. It is new if the script has created it in the epoch's body, and
+    nothing from before the loop keeps it. Otherwise it counts as new if the script replaced its sampler
+    one epoch earlier. The next epoch checks that decision.
 
     Args:
         epoch: the epoch that the run resumes with.
@@ -38,6 +78,7 @@ class ResumedSampler:
         epoch: int,
         checksum: int | None,
         stored: Mapping[str, Any],
+        is_new_in_loop: Callable[[], bool],
     ) -> None:
         def predict(first: int, last: int) -> int | None:
             return predict_checksum(settings, seed=seed, first=first, last=last, current=epoch)
@@ -47,7 +88,7 @@ class ResumedSampler:
         may_be_kept = predict(previous, previous) in (checksum, None)
         order_if_new = predict(epoch, epoch) if may_be_kept else None
         self._is_uncertain = may_be_kept and predict(previous, epoch) != order_if_new
-        if not may_be_kept:
+        if not may_be_kept or (self._is_uncertain and is_new_in_loop()):
             self.is_new = True
         elif order_if_new == checksum and "replaced" in stored:
             self.is_new = stored["replaced"] == {

@@ -271,6 +271,34 @@ def test_a_sampler_that_fixed_its_share_is_refused():
     assert len(collect(DataLoader(range(8), 4, sampler=Fixed(0, 1)))) == 2
 
 
+class TwiceEach:
+    def __init__(self, rank):
+        self.rank, self.num_replicas = rank, 2
+
+    def __iter__(self):
+        return iter([i for i in range(4) for _ in range(2)][self.rank :: self.num_replicas])
+
+
+def test_a_sampler_may_give_all_ranks_the_same_indices():
+    assert collect(DataLoader(range(4), 4, sampler=TwiceEach(0))) == [[0, 0, 1, 1], [2, 2, 3, 3]]
+
+
+def test_a_fixed_share_is_refused_although_its_pass_looks_at_the_rank():
+    class Logging:
+        rank, num_replicas = 0, 2
+
+        def __init__(self):
+            self.rank, self.indices = 0, [0, 2, 4, 6]
+
+        def __iter__(self):
+            if self.rank == 0:
+                print(f"rank {self.rank} begins an epoch")
+            return iter(self.indices)
+
+    with pytest.raises(shoal.UsageError, match="fixed its share"):
+        collect(DataLoader(range(8), 4, sampler=Logging()))
+
+
 class Keyed:
     def __getitem__(self, key):
         return key[0] * key[1]

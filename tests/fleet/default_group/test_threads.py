@@ -521,17 +521,19 @@ def test_a_batch_sampler_around_a_distributed_sampler_gives_each_rank_its_own_ba
                     optimizer.zero_grad()
         return seen
 
-    assert run_workers(2, work) == [list(make_batches(rank)) for rank in range(2)]
+    expected = [list(make_batches(rank)) for rank in range(2)]
+    assert run_workers(2, work) == expected
     assert list_warnings(caplog) == []
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
 @pytest.mark.parametrize("change", ["joins", "leaves"])
-def test_a_resize_deals_each_sample_of_a_batch_sampler_once(change, num_workers):
+def test_a_resize_deals_each_of_ddps_batches_once(change, num_workers):
     seen = []
 
     def work(world):
         record_batches(world, 23, num_workers, OwnBatchSampler, seen)
 
     run_workers(3, work, ThreadScript(**{change: {2: 2}}))
-    assert sorted(index for batch in seen for index in batch) == [*range(23)]
+    padded = [index for step in list_ddp_batches(23, 3) for batch in step for index in batch]
+    assert sorted(index for batch in seen for index in batch) == sorted(padded)

@@ -168,7 +168,7 @@ class BatchSource:
         """
         settings, batching = self.reader.settings, self.batching
         if settings.samples_batches:
-            sampler = settings.epoch_sampler()
+            sampler = self.reader.sampling.epoch_sampler()
             drawn = bisect_left(self.reader.boundaries or [], offset) if offset else 0
             left = len(sampler) - drawn if isinstance(sampler, Sized) else None
         else:

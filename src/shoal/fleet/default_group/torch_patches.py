@@ -1,8 +1,8 @@
 """Replace the parts of ``torch.distributed`` that assume a fixed set of workers.
 
 torch runs an object collective as two collectives, sizes and then bytes, and would unpickle garbage if
-a worker were lost between them. Subgroups and ``DistributedDataParallel`` keep the ranks that they were
-created with.
+a worker were lost between them. Subgroups, ``DistributedDataParallel`` and ``DistributedSampler`` keep the
+ranks that they were created with.
 """
 
 from __future__ import annotations
@@ -23,11 +23,15 @@ from shoal._support.patches import Patch, Undo
 from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import ignored_by_ddp
 from shoal._support.trees import checksum
+from shoal.data.fingerprint import Fingerprint
+from shoal.data.sampler_shares import Position, follow_workers
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
+from shoal.fleet.default_group.peers import FleetPeers
 from shoal.fleet.default_group.subgroups import create_subgroup
 from shoal.fleet.default_group.wrappers import adopt
 from shoal.fleet.script.caller import find_caller
+from shoal.fleet.session import Lifecycle, WorkerSession
 
 FUNCTIONS = Patch(
     "`init_process_group`, `new_group`, `get_backend`, `get_process_group_ranks`, `monitored_barrier` and "
@@ -181,6 +185,23 @@ def _get_backend(default: ElasticDefaultGroup, group: Any = None) -> str:
     return asked.requested_backend or default.requested_backend or actual
 
 
+def _find_sampler_position(group: ElasticDefaultGroup, sampler: Any) -> Position | None:
+    peers = group.peers()
+    if isinstance(peers, FleetPeers) and _may_be_for_training(peers.session, sampler):
+        return None
+    return peers.position()
+
+
+def _may_be_for_training(session: WorkerSession, sampler: Any) -> bool:
+    """Until a worker has begun its batches, it knows at most the length of the run's training set."""
+    if session.epochs.source is not None or session.member.lifecycle is not Lifecycle.ACTIVE:
+        return False
+    if not session.progress.fingerprint:
+        return True
+    trained = Fingerprint.decode(session.progress.fingerprint)
+    return trained.unit != "samples" or trained.length == len(sampler.dataset)
+
+
 def patch_torch(group: ElasticDefaultGroup) -> list[Undo]:
     """Install the replacements, and return the functions that remove them."""
     private_names.PROCESS_GROUP.check()
@@ -193,4 +214,5 @@ def patch_torch(group: ElasticDefaultGroup) -> list[Undo]:
     ] + [
         FUNCTIONS.set(dist, "get_backend", partial(_get_backend, group)),
         FUNCTIONS.set(DistributedDataParallel, "__init__", partialmethod(_wrap_module, group)),
+        follow_workers(lambda: group.peers().position(), partial(_find_sampler_position, group)),
     ]

@@ -26,6 +26,13 @@ from shoal._support.patches import Patch
 from shoal.data.loaders import LoaderSettings
 from shoal.data.passes import PassReader
 from shoal.data.randomness import sample_seed
+from shoal.data.sampler_shares import (
+    FindPosition,
+    find_present_share,
+    follow_position,
+    keep_shares,
+    keeping_shares,
+)
 from shoal.data.split_passes import SplitPassReader, SplitShare, find_split_obstacle
 from shoal.errors import UsageError
 from shoal.fleet.state.progress import TrainingProgress
@@ -87,6 +94,7 @@ class LoaderState:
     Args:
         is_in_epoch: whether the script is in the body of its loop over the epochs.
         is_in_step: whether it is in the body of its loop over the batches.
+        find_position: returns the rank and size for which a ``DistributedSampler`` begins a pass.
         find_share: returns this worker's part of each batch, if the workers split them.
     """
 
@@ -98,6 +106,7 @@ class LoaderState:
         *,
         is_in_epoch: Callable[[], bool],
         is_in_step: Callable[[], bool],
+        find_position: FindPosition,
         find_share: Callable[[], SplitShare] | None = None,
     ) -> None:
         if loader.persistent_workers and isinstance(loader.dataset, IterableDataset):
@@ -120,6 +129,10 @@ class LoaderState:
                 "Give it a data set and a batch_size, or fix the size instead, as in --workers 4:4."
             )
         self._reader = SplitPassReader(loader, find_share) if find_share else PassReader(loader)
+        if self._is_split:
+            keep_shares(loader)
+        else:
+            follow_position(loader, find_position)
         self._first_numbers = self._reader.read_numbers()
         self._position = _Position()
         self._batches: Iterator[Any] | None = None
@@ -289,26 +302,31 @@ class LoaderState:
         reader = self._reader
         position = self._position
         numbers = reader.read_numbers()
+        replaced: set[str] = set()
         if position.start is None:
-            start = self._omit_share(numbers), reader.read_generators()
+            shares = [find_present_share(owner) for owner in reader.owners]
+            reader.write_numbers(shares)
+            replaced.update(*shares)
+            start = self._omit_share(reader.read_numbers()), reader.read_generators()
             self._position = replace(position, start=start)
         else:
             reader.write_numbers(position.start[0])
             reader.write_generators(position.start[1])
         try:
             is_first = position.passes == 1
-            self._batches = reader.read(position.seed, position.batches, is_first_pass=is_first)
-            return next(self._batches)
+            with keeping_shares():
+                self._batches = reader.read(position.seed, position.batches, is_first_pass=is_first)
+                return next(self._batches)
         finally:
             self._position = replace(self._position, order_checksum=reader.order_checksum)
-            if position.start is not None:
-                kept = ("epoch", *_SHARE)
-                reader.write_numbers([{k: own[k] for k in kept if k in own} for own in numbers])
-                if position.order_checksum != reader.order_checksum:
-                    self._warn(
-                        "continues in another order, because its sampler has state other than "
-                        "numbers and generators. Derive the order from a seed and an epoch."
-                    )
+            is_reopened = position.start is not None
+            kept = ("epoch", *_SHARE) if is_reopened else replaced
+            reader.write_numbers([{k: own[k] for k in kept if k in own} for own in numbers])
+            if is_reopened and position.order_checksum != reader.order_checksum:
+                self._warn(
+                    "continues in another order, because its sampler has state other than "
+                    "numbers and generators. Derive the order from a seed and an epoch."
+                )
 
     def _omit_share(self, numbers: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Leave this worker's rank out of a position that all workers have."""

@@ -9,10 +9,13 @@ binds them again.
 from __future__ import annotations
 
 import enum
+import functools
+import gc
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import PurePath
+from types import ModuleType
 from typing import Any
 
 from torch import Tensor
@@ -23,13 +26,22 @@ from shoal.data.loaders import LoaderSettings
 from shoal.fleet.script.stack import Scope, ScriptStack
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.variables.coverage import Coverage, is_loader_iterator
-from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of, list_bases
+from shoal.fleet.variables.objects import (
+    MISSING,
+    Kind,
+    is_scalar,
+    layout_of,
+    list_bases,
+    name_class,
+)
 from shoal.fleet.variables.search import Baseline, Change, Record, Root
 
 EPOCH_PREFIX = "epoch "
 LOOP_PREFIX = "loop "
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
 _SETUP_SECONDS = 3600.0
+_CACHED_FUNCTION = type(functools.cache(len))
+_HOLDER_DEPTH = 4
 
 
 class ChangeTracker:
@@ -113,6 +125,28 @@ class ChangeTracker:
         self.epoch_baseline = None  # Its objects can be freed before the new one is taken.
         self.epoch_baseline = self._take(roots)
         return self.epoch_baseline
+
+    def are_new_in_loop(self, values: Sequence[object]) -> bool:
+        """Whether the script had none of these objects when its loop began, and has not cached them since.
+
+        A cache is a location that was unset or None, a cached function, or an object that is not searched.
+        """
+        baselines = self._loop_baselines
+        if not baselines or not all(baseline.is_complete for baseline in baselines):
+            return False
+        if any(baselines[-1].find(value) for value in values):
+            return False
+        cached: list[Any] = []
+        for baseline in baselines:
+            for record in baseline.records:
+                holder = record.get()
+                is_unread = record.kind in (Kind.OPAQUE, Kind.ITERATOR) and record.scope is None
+                if is_unread or type(holder) is _CACHED_FUNCTION:
+                    cached += _list_referents(holder)
+                else:
+                    changes = baseline.compare_record(record, reads_content=False)
+                    cached += [c.value for c in changes if c.first is None or c.first is MISSING]
+        return set(map(id, values)).isdisjoint(map(id, self._stack.reach(cached, _HOLDER_DEPTH)))
 
     def take_baseline(self) -> Baseline:
         """Return a separate baseline of the present values of all recorded variables."""
@@ -232,6 +266,13 @@ class ChangeTracker:
             max(1.0, start - _SETUP_SECONDS) <= first <= value and start <= value <= clock()
             for clock, start in zip(_CLOCKS, self._start_times, strict=True)
         )
+
+
+def _list_referents(holder: object) -> list[Any]:
+    """Return what an object holds, unless it is a module or one of shoal's, which has the loader too."""
+    kind = type(holder)
+    is_closed = issubclass(kind, ModuleType) or name_class(kind)[0].startswith("shoal.")
+    return [] if is_closed else gc.get_referents(holder)
 
 
 def _identify(scope: Scope) -> object:

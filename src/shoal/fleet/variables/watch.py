@@ -16,7 +16,7 @@ from typing import Any, Literal
 from torch import nn
 
 from shoal._support.warning_log import caveats
-from shoal.data.loaders import LoaderSettings
+from shoal.data.loaders import LoaderSettings, list_random_state
 from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.functions import FunctionState
@@ -101,6 +101,10 @@ class ScriptVariables:
 
     def ignore(self, names: Iterable[str]) -> None:
         self._tracker.ignored.update(names)
+
+    def is_new_in_loop(self, loader: object, data: LoaderSettings) -> bool:
+        """Whether the script has created a loader, with its samplers and generators, inside its loop."""
+        return self._tracker.are_new_in_loop([loader, *list_random_state(data)])
 
     # The course of training
 

@@ -25,6 +25,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from shoal._support.patches import Patch
 from shoal._support.torch_internals import BatchNormBase, tree_leaves
+from shoal.data.sampler_shares import keep_shares
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet import default_group
@@ -445,6 +446,7 @@ class ShoalStrategy(SingleDeviceStrategy):
 
         Under a held batch, the training loaders are instead those of DDP's rank 0.
         """
+        keep_shares(dataloader)
         if self._rank_loaders is not None and self._loading is not None:
             dataloader = self._rank_loaders.prepare(dataloader)
             is_stateful = hasattr(dataloader, "state_dict")  # Such a loader uses its own iterator.
