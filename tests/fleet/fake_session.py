@@ -11,8 +11,8 @@ def make_session(**length):
     source = Fake(
         length=100,
         limit_steps=None,
-        reader=Fake(settings=Fake(drop_last=False)),
-        batching=Fake(samples=100, global_batch=lambda workers: 5 * workers),
+        reader=Fake(settings=Fake(drop_last=False, is_prebatched=False, sampler=None)),
+        batching=Fake(samples=100, passes=1, global_batch=lambda workers: 5 * workers),
     )
     scaling = Fake(
         rule=Unscaled(),
@@ -22,10 +22,18 @@ def make_session(**length):
         is_imposed=False,
         has_reported_change=False,
     )
-    rates = Fake(is_user_owned=True, clock=None, finder=Fake(search=list, list_all=list))
+    rates = Fake(
+        is_user_owned=True, clock=None, imposed=None, finder=Fake(search=list, list_all=list)
+    )
     return Fake(
         progress=progress,
-        executor=Fake(progress=progress, scaling=scaling, rates=rates, nominal_batch=10),
+        executor=Fake(
+            progress=progress,
+            scaling=scaling,
+            rates=rates,
+            nominal_batch=10,
+            reducer=Fake(is_released=False),
+        ),
         epochs=Fake(source=source),
         length=Fake(**dict.fromkeys(["growth", "max_steps", "max_samples", "max_epochs"]) | length),
         steps=Fake(are_local=False, on_commit=[]),

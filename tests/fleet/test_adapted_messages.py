@@ -24,7 +24,7 @@ def adapt(monkeypatch):
     return set_overrides
 
 
-def train(world=None, *, lr=0.1, steps=4, local_batch=1, batch=2, **options):
+def train(world=None, *, lr=0.1, steps=4, local_batch=1, batch=2, factor=1, **options):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     best = torch.zeros(2)
@@ -32,7 +32,7 @@ def train(world=None, *, lr=0.1, steps=4, local_batch=1, batch=2, **options):
         model, optimizer, batch_policy=f"constant:{batch}", world=world, **options
     ) as fleet:
         for x in fleet.steps(X, local_batch=local_batch, max_steps=steps):
-            fleet.backward(model(x).square().mean())
+            fleet.backward(model(x).square().mean() * factor)
             if fleet.step():
                 best += 1
 

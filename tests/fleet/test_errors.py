@@ -545,3 +545,12 @@ def test_import_is_light() -> None:
         capture_output=True, text=True, timeout=100, check=True,
     )  # fmt: skip
     assert done.stdout.strip() == "[]"
+
+
+def test_a_loop_over_the_loader_itself_is_told_about_fleet_batches() -> None:
+    model = torch.nn.Linear(1, 1)
+    with shoal.init(model, torch.optim.SGD(model.parameters(), 0.1)) as fleet:
+        for _ in fleet.epochs(1):
+            with pytest.raises(shoal.UsageError, match=r"gradient\. Loop over fleet.batches"):
+                model(torch.ones(1)).backward()
+            break

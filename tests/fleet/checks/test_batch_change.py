@@ -34,7 +34,7 @@ def test_it_appears_once_although_rank_0_is_replaced(caplog):
     run_workers(4, train, ThreadScript(kills={1: 1, 0: 8}, joins={2: 4, 3: 6}))
     assert caplog.text.count(WARNING) == 1
     assert "from 16 to 8" in caplog.text
-    assert 'batch_policy="constant:16"' in caplog.text
+    assert 'batch_policy="split:16"' in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_a_scaled_run_says_if_its_steps_cover_fewer_samples(
     impose(monkeypatch, scaling="auto")
     run_workers(2 + len(joins), worker, ThreadScript(kills={1: 2}, joins=joins))
     assert (
-        caplog.text.count("248 samples instead of 480. Hold the batch with --global-batch 8")
+        caplog.text.count("248 samples instead of 480. Hold the batch with --batch-policy split:8")
         == warnings
     )
     assert caplog.text.count("samples instead of") == warnings
@@ -116,8 +116,10 @@ def test_a_range_gets_it_at_the_start_and_both_options_work(tmp_path):
     assert set(zip(steps.workers, steps.lr, strict=True)) == {(2, 0.1), (1, 0.05)}
 
 
-def check_steps(session, batches, *, can_hold=True, is_launched=True, rank=0):
-    check = BatchChangeCheck(session, lambda: can_hold, is_launched=is_launched)
+def check_steps(session, batches, *, can_split=True, can_hold=True, is_launched=True, rank=0):
+    session.epochs.source.reader.settings.is_prebatched = not (can_split and can_hold)
+    session.executor.reducer.is_released = not can_hold
+    check = BatchChangeCheck(session, is_launched=is_launched)
     for batch in batches:
         check(commit(session, batch, rank=rank))
 
@@ -140,17 +142,18 @@ def test_a_range_gets_it_before_any_change(variables, is_launched, warnings, mon
 
 
 @pytest.mark.parametrize(
-    ("is_assumed", "can_hold", "advice"),
+    ("is_assumed", "data", "advice"),
     [
-        (False, True, "--global-batch 10, or scale the rate with --scaling auto."),
-        (True, True, "--global-batch BATCH, or scale the rate with --scaling auto:BATCH"),
-        (False, False, "result. Scale the rate with --scaling auto, or keep"),
+        (False, {}, "--batch-policy split:10, or scale the rate with --scaling auto."),
+        (False, {"can_split": False}, "--global-batch 10, or scale"),
+        (True, {}, "--batch-policy split:BATCH, or scale the rate with --scaling auto:BATCH"),
+        (False, {"can_hold": False}, "result. Scale the rate with --scaling auto, or keep"),
     ],
 )
-def test_it_advises_only_what_the_run_can_do(is_assumed, can_hold, advice, caplog):
+def test_it_advises_only_what_the_run_can_do(is_assumed, data, advice, caplog):
     session = make_session()
     session.executor.scaling.is_first_step_assumed = is_assumed
-    check_steps(session, [20], can_hold=can_hold)
+    check_steps(session, [20], **data)
     assert advice in caplog.text
 
 
@@ -169,7 +172,7 @@ def test_a_sync_rule_gets_it_if_workers_share_gradients(are_local, reduces, warn
     session.steps.are_local = are_local
     session.rounds = SimpleNamespace(reduces=reduces)
     check_steps(session, [5])
-    assert len(caplog.messages) == warnings
+    assert len(caplog.messages) == caplog.text.count("with --global-batch 10") == warnings
 
 
 @pytest.mark.parametrize(

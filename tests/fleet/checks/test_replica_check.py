@@ -164,3 +164,31 @@ def test_a_state_that_cannot_be_stored_is_reported_at_the_first_step(tmp_path):
         Unstorable(None, run_dir=tmp_path)
     assert not steps
     assert Unstorable(None).fleet.step_count == 12
+
+
+@pytest.mark.parametrize(
+    ("policy", "advice"),
+    [
+        ("constant:12", "--batch-policy split:12 instead"),
+        ("split:12", "values that all workers share"),
+    ],
+)
+def test_a_loop_that_has_an_all_reduce_is_not_told_to_add_one(policy, advice, caplog):
+    def worker(world):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with shoal.init(model, optimizer, world=world, batch_policy=policy) as fleet:
+            centre = fleet.register("centre", torch.zeros(1))
+            for x in fleet.steps(torch.arange(48.0)[:, None], local_batch=4, max_steps=3):
+                torch.distributed.all_reduce(total := x.sum())
+                centre += total + fleet.rank
+                fleet.backward(model(x).mean())
+                fleet.step()
+
+    shoal.init_process_group()
+    try:
+        run_workers(2, worker)
+    finally:
+        torch.distributed.destroy_process_group()
+    (message,) = [text for text in messages(caplog) if "differs between" in text]
+    assert advice in message and "fleet.all_reduce" not in message

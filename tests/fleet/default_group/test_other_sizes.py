@@ -220,7 +220,7 @@ def test_a_stored_length_is_named_and_the_advised_batch_keeps_it(monkeypatch, ca
     )
 
     caplog.clear()
-    impose(monkeypatch, global_batch=int(re.search(r"--global-batch (\d+)", message)[1]))
+    impose(monkeypatch, batch_policy=re.search(r"--batch-policy (split:\d+)", message)[1])
     assert run_workers(2, worker, ThreadScript(kills={1: 3}))[0] == [(0, 1), (1, 2), (2, 3)]
     assert list_warnings(caplog) == []
 

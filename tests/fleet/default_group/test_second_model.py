@@ -186,20 +186,31 @@ def test_a_sync_rule_refuses_or_reports_a_second_module(default_group, caplog):
     assert f"DistributedDataParallel module that it calls at {__file__}" in caplog.text
 
 
-@pytest.mark.parametrize("call", ["fleet.all_reduce", "dist.all_reduce after a barrier"])
-def test_a_sum_that_lacks_a_worker_of_its_step_is_reported(default_group, caplog, call):
+@pytest.mark.parametrize("call", ["fleet.all_reduce", "a sum that is kept", "a sum that is logged"])
+def test_a_sum_that_lacks_a_worker_of_its_step_is_reported(default_group, caplog, caveats, call):
     def worker(world):
         model = nn.Linear(4, 1).double()
-        with shoal.init(model, torch.optim.SGD(model.parameters()), world=world) as fleet:
-            for x in fleet.steps(X, local_batch=2, max_steps=3):
+        with shoal.init(
+            model, torch.optim.SGD(model.parameters()), world=world, batch_policy="split:4"
+        ) as fleet:
+            total = fleet.register("total", torch.zeros(1))
+            fleet.ignore_state("kills")
+            for x in fleet.steps(X, local_batch=2, max_steps=4):
                 fleet.backward(model(x).mean())
                 assert fleet.step()
+                if world.number == 0 and fleet.step_count == 2:
+                    kills[0] = 0  # in its next exchange
                 if call == "fleet.all_reduce":
                     fleet.all_reduce(1, "mean")
                 else:
                     dist.barrier()
-                    dist.all_reduce(torch.ones(1))
+                    dist.all_reduce(count := torch.ones(1))
+                    total += count * (call == "a sum that is kept")
 
-    run_workers(2, worker, ThreadScript(kills={0: 1}))
-    (warning,) = [line for line in caplog.messages if "lacks their values" in line]
-    assert "Only 1 of 2 workers" in warning and f"{__file__}:" in warning
+    kills = {0: 99}
+    run_workers(2, worker, ThreadScript(kills=kills))
+    warnings, notes = list_warnings(caplog), caveats.getvalue().splitlines()
+    if call == "a sum that is logged":
+        assert warnings == []
+    (text,) = notes if call == "a sum that is logged" else warnings
+    assert "Only 1 of 2 workers" in text and f"{__file__}:" in text

@@ -191,29 +191,6 @@ def test_the_last_survivor_starts_again_as_rank_zero(tmp_path, variable):
     assert "ended 0 0 True" in log
 
 
-def test_a_warning_at_a_fixed_size_does_not_advise_a_fixed_size(tmp_path):
-    (tmp_path / "train.py").write_text(DIES_BEFORE_BARRIER)
-    code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py")
-    assert code == 0 and "rank is now 0" in log, log
-    assert "The next step waits for a replacement." in log and "N:N" not in log, log
-
-
-DIES_BEFORE_BARRIER = """
-import os, torch, shoal, torch.distributed as dist
-shoal.init_process_group()
-rank = dist.get_rank()
-model = torch.nn.Linear(2, 1)
-fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
-for _ in fleet.epochs(2):
-    for x in fleet.batches(torch.ones(8, 2), local_batch=2):
-        fleet.backward(model(x).mean())
-        fleet.step()
-    if os.environ["SHOAL_WORKER"] == "w0":
-        os.kill(os.getpid(), 9)
-    dist.barrier()
-    dist.get_rank()
-"""
-
 SPLIT_OPTIMIZER = """
 import os, sys, torch, shoal, torch.distributed as dist
 shoal.init_process_group()

@@ -1,5 +1,6 @@
 """How far a run has come, where its schedule ends, and what follows if the two differ."""
 
+import math
 from fractions import Fraction
 from types import SimpleNamespace
 
@@ -184,3 +185,46 @@ def test_only_rank_0_reports_and_only_a_pace_that_counts(case, caplog):
     stepped = Decay() if case == "not stepped" else decay
     train(session, stepped, check, [10] * 3, rank=int(case == "rank 1"))
     assert not caplog.messages
+
+
+def with_function(function):
+    return lambda optimizer: lr_scheduler.LambdaLR(optimizer, function)
+
+
+COSINE = with_function(lambda n: 1 + math.cos(math.pi * n / 100))
+UNKNOWN_LENGTHS = {
+    "cosine": (COSINE, True),
+    "late decay": (with_function(lambda n: max(0, min(1, (100 - n) / 10))), True),
+    "table": (with_function(lambda n: ([1.0] * 101)[n]), True),
+    "milestones": (lambda o: lr_scheduler.MultiStepLR(o, [15]), True),
+    "constant": (with_function(lambda n: 1), False),
+    "warm-up": (with_function(lambda n: min(1, n / 20)), False),
+    "torch's warm-up": (lambda o: lr_scheduler.LinearLR(o, total_iters=20), False),
+}
+
+
+def train_without_length(make, batches, **length):
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    session, scheduler = make_session(**length), make(optimizer)
+    optimizer.step()
+    session.executor.rates.finder.list_all = lambda: [scheduler]
+    session.executor.rates.unscaled = scheduler.get_last_lr
+    train(session, scheduler, ScheduleLengthCheck(session), batches)
+
+
+@pytest.mark.parametrize("name", UNKNOWN_LENGTHS)
+def test_a_schedule_without_a_length_is_reported_if_a_shrink_can_matter(name, caplog):
+    make, matters = UNKNOWN_LENGTHS[name]
+    train_without_length(make, [10] * 2 + [5] * 30, max_epochs=10)
+    assert len(caplog.messages) == matters
+    for words in ("at 5 it will get about 198,", "scheduler_steps=100 ", "split:10"):
+        assert (words in caplog.text) == matters
+
+
+@pytest.mark.parametrize(
+    ("batch", "length", "warnings"),
+    [(10, {"max_epochs": 10}, 0), (5, {"max_steps": 100}, 0), (20, {"max_samples": 1000}, 1)],
+)
+def test_it_is_reported_only_if_the_runs_steps_change(batch, length, warnings, caplog):
+    train_without_length(COSINE, [10] * 2 + [batch] * 9, **length)
+    assert len(caplog.messages) == warnings

@@ -95,7 +95,18 @@ def test_a_resume_continues_the_count(tmp_path, caplog, name, stop_at, style):
     first = train(loop, style, stop_at=stop_at, run_dir=tmp_path)
     assert not is_warned(caplog)
     assert first + train(loop, style, run_dir=tmp_path, resume=True) == expected
-    assert is_warned(caplog) != is_certain
+    # In a plain loop, the backward passes show that the logger passes on each batch.
+    assert is_warned(caplog) != (is_certain or (name, style) == ("logger", "loss.backward"))
+
+
+def test_a_wrapper_that_skips_batches_is_reported(tmp_path, caplog):
+    def skip_second(batches):
+        return (batch for batch in batches if batches.index != 1)
+
+    loop = in_each_epoch(lambda _, batches: enumerate(skip_second(batches)))
+    train(loop, "loss.backward", stop_at=3, run_dir=tmp_path)
+    train(loop, "loss.backward", run_dir=tmp_path, resume=True)
+    assert is_warned(caplog)
 
 
 @pytest.mark.parametrize("style", STYLES)

@@ -81,9 +81,9 @@ def test_a_worker_that_alone_sees_the_failure_takes_the_peers_step(exchange):
         torch.testing.assert_close(state, expected)
 
 
-def test_without_a_replacement_the_step_is_undone_and_a_warning_names_the_sum(caplog):
+def test_without_a_replacement_the_step_is_undone_and_a_note_names_the_sum(caveats):
     (_, seen, rate), rows = run_workers(2, train, ThreadScript(kills={0: 1}))[1]
     steps = 1 + 6 + 8  # The survivor trains the rest of the first epoch, and the second.
     assert (seen, rate, len(rows)) == (steps, pytest.approx(0.01 * 0.9**steps), steps + 1)
-    (warning,) = [line for line in caplog.messages if "gets an extra row" in line]
-    assert f"{__file__}:" in warning
+    (note,) = [line for line in caveats.getvalue().splitlines() if "gets an extra row" in line]
+    assert f"{__file__}:" in note

@@ -27,6 +27,7 @@ from tests.fleet.small_fleet import (
     train,
     training_state,
 )
+from tests.printed import list_warnings
 from tests.survivors import survivors
 
 RULES = [
@@ -279,9 +280,7 @@ def test_another_format_is_refused() -> None:
     run.fleet.close()
 
 
-def test_a_joiner_takes_the_base_lr_of_the_run(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_a_joiner_takes_the_base_lr_of_the_run(caveats: Any) -> None:
     run = train(optimizer="sgd", epochs=1, close=False)
     tree = run.fleet._worker_state.snapshot()
     run.fleet.close()
@@ -289,8 +288,29 @@ def test_a_joiner_takes_the_base_lr_of_the_run(
     fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.7))
     fleet._worker_state.restore(tree)
     assert fleet.lr == 0.05
-    assert "Ignored the optimizer's lr [0.7]" in caplog.text
+    assert "Ignored the optimizer's lr [0.7]" in caveats.getvalue()
     fleet.close()
+
+
+@pytest.mark.parametrize("loads_own_checkpoint", [False, True])
+def test_a_resume_names_the_rate_that_the_loop_has_set(loads_own_checkpoint, tmp_path, caplog):
+    def train_to(steps, lr, state=None, **options):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.AdamW(model.parameters(), lr)
+        if state is not None:
+            optimizer.load_state_dict(state)
+        with shoal.init(model, optimizer, run_dir=tmp_path, **options) as fleet:
+            for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=steps):
+                optimizer.param_groups[0]["lr"] = 0.25
+                fleet.backward(model(x).mean())
+                fleet.step()
+        return optimizer.state_dict()
+
+    state = train_to(2, 0.001)
+    train_to(3, 0.002, state if loads_own_checkpoint else None, resume=True)
+    outcomes = [text.split(". ")[1] for text in list_warnings(caplog)]
+    expected = "The run continues with [0.25], until the script sets another"
+    assert outcomes == ([] if loads_own_checkpoint else [expected])
 
 
 def test_one_line_per_membership_change(caplog: pytest.LogCaptureFixture) -> None:

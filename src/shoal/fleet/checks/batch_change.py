@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
 
+from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
 
@@ -24,17 +24,13 @@ class BatchChangeCheck:
     Every worker notes that the warning is due, and the run's state carries that, so no joiner repeats it.
 
     Args:
-        can_hold_batch: tells whether the script's loop allows a constant global batch.
         is_launched: whether ``shoal run`` started this worker, and its options can be advised.
     """
 
-    def __init__(
-        self, session: WorkerSession, can_hold_batch: Callable[[], bool], *, is_launched: bool
-    ) -> None:
+    def __init__(self, session: WorkerSession, *, is_launched: bool) -> None:
         self._session = session
         self._is_launched = is_launched
         self._worker_range = _read_worker_range() if is_launched else None
-        self._can_hold_batch = can_hold_batch
 
     def __call__(self, step: CommittedStep) -> None:
         session = self._session
@@ -80,8 +76,8 @@ class BatchChangeCheck:
         if min(lost, planned - expected) <= _TOLERATED_SHARE * planned:
             return ""
         advice = "Raise the number of steps"
-        if self._can_hold_batch():
-            advice = f"Hold the batch with --global-batch {first_batch}"
+        if hold := name_hold_option(session, session.epochs.source, first_batch):
+            advice = f"Hold the batch with {hold}"
         return (
             f"The run ends after {session.length.max_steps:,} steps, so at a global batch of {batch} it will "
             f"train {expected:,} samples instead of {planned:,}. {advice}."
@@ -98,14 +94,13 @@ class BatchChangeCheck:
         return f"changes with the workers, between {smallest} and {largest}"
 
     def _advise(self, first_batch: int) -> str:
+        batch, scale = first_batch, "--scaling auto" if self._is_launched else "a rule as scaling="
         if self._is_launched and self._session.executor.scaling.is_first_step_assumed:
-            hold = "--global-batch BATCH"
+            batch = "BATCH"
             scale = "--scaling auto:BATCH (BATCH is the one that the rate is tuned for)"
-        elif self._is_launched:
-            hold, scale = f"--global-batch {first_batch}", "--scaling auto"
-        else:
-            hold, scale = f'batch_policy="constant:{first_batch}"', "a rule as scaling="
-        if self._can_hold_batch():
+        source = self._session.epochs.source
+        assert source is not None
+        if hold := name_hold_option(self._session, source, batch, is_launched=self._is_launched):
             return f"Hold the batch with {hold}, or scale the rate with {scale}"
         return f"Scale the rate with {scale}, or keep the number of workers fixed"
 

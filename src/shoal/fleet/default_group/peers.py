@@ -19,6 +19,7 @@ from torch import Tensor
 from shoal.distributed.gather import all_gather_bytes
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
+from shoal.fleet.default_group.stored_values import StoredValueCheck
 from shoal.fleet.evaluation.evaluator import gather_in_step, run_rounds
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.script.advice import advise
@@ -29,6 +30,8 @@ from shoal.fleet.step.collectives import StepCollectives, mismatch_error
 from shoal.fleet.training_step import StepState, TrainingStep
 
 _log = logging.getLogger(__name__)
+
+_COMBINING = ("all_", "reduce", "gather")
 
 SetupGather = Callable[[bytes], Sequence[bytes | None]]
 """All-gathers outside a fleet. A worker that is gone has None, and one that skipped the call ``b""``."""
@@ -149,6 +152,7 @@ class FleetPeers:
         self.is_local: Callable[[], bool] = lambda: False
         self.on_collective: Callable[[str], None] = lambda call: None
         self.on_size_read: Callable[[], None] = lambda: None
+        self.stored_values = StoredValueCheck()
         self._required_token: str | None = None
         self.replica_exchanges = (
             0  # The script's calls between steps that :meth:`run_exchange` has made.
@@ -202,7 +206,7 @@ class FleetPeers:
         return names.index(membership.names[rank]), len(names)
 
     def gather(self, call: str, payload: bytes) -> list[bytes]:
-        self.on_collective(call)
+        self._note_collective(call, payload)
         session, size = self.session, self.position()[1]
         if session.member.is_alone or self.is_local():
             self._warn_if_partial(call, size)
@@ -216,6 +220,13 @@ class FleetPeers:
             parts = collectives.gather(call, payload, size)
         self._check_required(is_complete=bool(parts))
         return parts or [payload] * size
+
+    def _note_collective(self, call: str, payload: bytes) -> None:
+        self.on_collective(call)
+        if not self.is_local():
+            self.stored_values.note_collective(call, payload, is_in_step=self.is_in_step)
+            if call.startswith(_COMBINING):
+                self.session.partial_results.note_collective()
 
     @contextmanager
     def requiring_all(self) -> Generator[None]:
@@ -237,7 +248,7 @@ class FleetPeers:
         return self._loop.step
 
     def sum(self, call: str, tensor: Tensor) -> Tensor | None:
-        self.on_collective(call)
+        self._note_collective(call, b"")
         collectives = (
             None if self.session.member.is_alone or self.is_local() else self._open_collectives()
         )
@@ -294,7 +305,8 @@ class FleetPeers:
             return [payload] * expected
         parts = self._run_round(call, payload, lambda: None) or [payload]
         self._check_required(is_complete=len(parts) >= expected)
-        if len(parts) < expected:
+        follows_step = self.session.steps.in_step and call.startswith(_COMBINING)
+        if len(parts) < expected and not follows_step:
             warn_about_missing(call, len(parts), expected, log=report_between_steps)
         else:
             self._warn_if_partial(call, len(parts))
@@ -349,7 +361,7 @@ class FleetPeers:
             raise
 
     def _warn_if_partial(self, call: str, present: int) -> None:
-        combines_values = call.startswith(("all_", "reduce", "gather", "an average"))
+        combines_values = call.startswith((*_COMBINING, "an average"))
         if combines_values and not (self.is_local() or self.is_in_step or self._required_token):
             self.session.partial_results.warn_if_step_is_partial(call, present)
             self.session.partial_results.note_if_epoch_is_partial(call)

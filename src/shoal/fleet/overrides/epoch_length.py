@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 
 from shoal._support.patches import Patch, Undo
 from shoal.fleet.batches.source import BatchSource
+from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.overrides.scheduler_length import find_decay_steps
 from shoal.fleet.script.caller import describe_frame, list_frames
 from shoal.fleet.session import WorkerSession
@@ -185,14 +186,16 @@ class EpochLength:
         return read.is_before_training and has_scheduler
 
     def _advise_on_batch(self, step: _OpenStep) -> str:
-        """A plain loop with a constant global batch has the same number of batches at any size."""
+        """A split batch keeps the number of batches at any size. A constant one does so in a plain loop."""
         batching = step.source.batching
-        if not self._counts_steps() or batching.policy.name in ("constant", "split"):
+        if batching.policy.name in ("constant", "split"):
             return ""
         batch = batching.global_batch(self._start_workers())
         if batch != self._session.executor.scaling.first_batch:
             return ""  # The script was resumed at another size than its rate is for.
-        return f", or hold the batch with --global-batch {batch}"
+        hold = name_hold_option(self._session, step.source, batch)
+        keeps_length = "split:" in hold or (hold and self._counts_steps())
+        return f", or hold the batch with {hold}" if keeps_length else ""
 
 
 def watch_loader_lengths() -> Undo:

@@ -79,7 +79,7 @@ class ImposedScaling:
         if any(group.get("lr") is None for group in optimizer.param_groups):
             raise UsageError(
                 f"--scaling {self._text} needs a learning rate, and {name} has none. Give it an lr, or "
-                "hold the batch with --global-batch instead."
+                "hold the batch with --batch-policy split:N instead."
             )
         if not (self._is_automatic or self._suits(optimizer)):
             raise UsageError(

@@ -12,8 +12,12 @@ from fractions import Fraction
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from torch.optim.lr_scheduler import MultiplicativeLR
+
 from shoal._support.torch_internals import inner_schedulers_of, milestones_of
+from shoal.distributed.control.overrides import is_started_by_shoal
 from shoal.errors import UsageError
+from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.optim.schedulers import SchedulerClock
 from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
@@ -44,14 +48,29 @@ def measure_progress(session: WorkerSession, global_batch: int) -> Fraction | No
         )
         if limit
     ]
-    if session.length.max_epochs and source is not None:
-        batches = Fraction(source.length or 0, global_batch)
-        steps = math.floor(batches) if source.reader.settings.drop_last else math.ceil(batches)
-        if steps := min(filter(None, (steps, source.limit_steps)), default=0):
-            epoch, offset = divmod(cursor + progress.skipped, source.batching.samples)
-            in_epoch = min(Fraction(offset, global_batch * steps), 1)
-            shares.append(Fraction(epoch + in_epoch, session.length.max_epochs))
+    steps = _count_epoch_steps(session, global_batch) if session.length.max_epochs else 0
+    if session.length.max_epochs and source is not None and steps:
+        epoch, offset = divmod(cursor + progress.skipped, source.batching.samples)
+        in_epoch = min(Fraction(offset, global_batch * steps), 1)
+        shares.append(Fraction(epoch + in_epoch, session.length.max_epochs))
     return min(max(shares), Fraction(1)) if shares else None
+
+
+def _count_epoch_steps(session: WorkerSession, global_batch: int) -> int:
+    """Return 0 if they are not known."""
+    if (source := session.epochs.source) is None:
+        return 0
+    batches = Fraction(source.length or 0, global_batch)
+    steps = math.floor(batches) if source.reader.settings.drop_last else math.ceil(batches)
+    return min(filter(None, (steps, source.limit_steps)), default=0)
+
+
+def _count_run_steps(session: WorkerSession, global_batch: int) -> int:
+    """Count the steps of a whole run at ``global_batch``. The run must have a known length."""
+    length = session.length
+    by_epochs = (length.max_epochs or 0) * _count_epoch_steps(session, global_batch)
+    by_samples = math.ceil((length.max_samples or 0) / global_batch)
+    return min(filter(None, (length.max_steps, by_epochs, by_samples)))
 
 
 class StretchedClock(SchedulerClock):
@@ -166,11 +185,31 @@ def find_decay_steps(scheduler: Any) -> int | None:
     )
 
 
+def _depends_on_length(
+    functions: Sequence[Callable[[int], float]], planned: int, final: int
+) -> bool:
+    """Whether a ``LambdaLR`` gives other rates in the second half of a run that has ``final`` steps."""
+    try:
+        return any(
+            not math.isclose(
+                function(planned * n // 8 - 1), function(final * n // 8 - 1), rel_tol=0.01
+            )
+            for function in functions
+            for n in range(4, 9)
+        )
+    except Exception:  # Such as a table of rates that is too short.
+        return True
+
+
 class ScheduleLengthCheck:
     """Warns once if, at its present pace, a per-step decay ends before or after the run.
 
     The pace of a scheduler that the script steps is measured between two updates of one epoch, so
     per-epoch schedulers have none. It is measured again after the global batch has changed.
+
+    A scheduler that does not tell its length is taken to fit the run at its first global batch. A constant
+    rate or a warm-up fits any run, so the warning needs a rate that follows the count late in the run. A
+    ``LambdaLR``'s functions show that at once. Any other scheduler shows it when it lowers the rate.
 
     Attributes:
         is_measurable: whether a scheduler's last step shows its pace. An adapter sets it.
@@ -185,6 +224,9 @@ class ScheduleLengthCheck:
         self.list_lines: Callable[[], list[str]] = list
         # Weak, because the script may replace a scheduler, which must then disappear.
         self._decays: WeakKeyDictionary[Any, int] | None = None
+        # Those without a length that do not fit the run, with their planned steps, problem and last rate.
+        self._suspects: WeakKeyDictionary[Any, tuple[int, str, float]] = WeakKeyDictionary()
+        self._epoch = 0
         self._checked_batch = 0
         self._steps_since_update = 0
         # The previous update's epoch, number and global batch, the schedulers' positions, and the progress.
@@ -196,14 +238,17 @@ class ScheduleLengthCheck:
         self._steps_since_update = steps if step.is_accumulated else 0
         if step.is_accumulated:
             return
-        if batch == self._checked_batch or not session.executor.rates.is_user_owned:
+        if not session.executor.rates.is_user_owned:
+            return
+        self._check_suspects(step.plan)
+        if batch == self._checked_batch:
             return
         if self._decays is None:
             session.executor.rates.finder.search()
             found = (
                 s for s in session.executor.rates.finder.list_all() if hasattr(s, "last_epoch")
             )
-            self._decays = WeakKeyDictionary({s: n for s in found if (n := find_decay_steps(s))})
+            self._decays = WeakKeyDictionary({s: find_decay_steps(s) or 0 for s in found})
         if not (decays := list(self._decays.items())):
             self._checked_batch = batch
             return
@@ -218,8 +263,12 @@ class ScheduleLengthCheck:
         self._checked_batch = batch
         updates_left = (1 - share) / (share - previous[2])
         clock = session.executor.rates.clock
+        self._suspects.clear()
         for (scheduler, planned), before, now in zip(decays, previous[1], positions, strict=False):
             if not self.is_measurable(scheduler):
+                continue
+            if not planned:
+                self._check_unknown(scheduler, (now - before) / steps, share, step.plan)
                 continue
             if clock is not None and (pace := clock.count_per_step(scheduler, batch)):
                 final = now + updates_left * steps * pace
@@ -235,7 +284,7 @@ class ScheduleLengthCheck:
                 final = now + (updates_left + 1) * (now - before)
             else:
                 continue
-            if abs(final - planned) > max(_TOLERANCE * planned, session.length.max_epochs or 1):
+            if self._misses(final, planned):
                 outcome = (
                     "the run ends before it does"
                     if final < planned
@@ -247,16 +296,67 @@ class ScheduleLengthCheck:
                 )
                 self._warn(scheduler, planned, problem, step.plan)
 
+    def _misses(self, final: float | Fraction, planned: int) -> bool:
+        return abs(final - planned) > max(
+            _TOLERANCE * planned, self._session.length.max_epochs or 1
+        )
+
+    def _check_unknown(self, scheduler: Any, pace: float, share: Fraction, plan: StepPlan) -> None:
+        """Compare a scheduler's steps with those that it would have had at the run's first batch."""
+        session, batch = self._session, plan.global_batch
+        rates, first_batch = session.executor.rates, session.executor.scaling.first_batch
+        # A script that passes a share of the epochs to step() has left a float.
+        counts_steps = pace > 0 and isinstance(scheduler.last_epoch, int)
+        is_replaced = rates.clock or rates.imposed or session.length.growth
+        if is_replaced or not counts_steps or first_batch is None or first_batch == batch:
+            return
+        planned = round(pace * _count_run_steps(session, first_batch))
+        steps_left = (1 - share) * _count_run_steps(session, batch)
+        final = round(scheduler.last_epoch + pace * (steps_left + 1))
+        if not self._misses(final, planned):
+            return
+        problem = (
+            f"would have had {planned} steps at the first global batch of {first_batch}, but at {batch} "
+            f"it will get about {final}, so its rates no longer fit the run"
+        )
+        if not hasattr(scheduler, "lr_lambdas") or isinstance(scheduler, MultiplicativeLR):
+            self._suspects[scheduler] = planned, problem, sum(rates.unscaled())
+        elif _depends_on_length(scheduler.lr_lambdas, planned, final):
+            self._warn(scheduler, planned, problem, plan)
+
+    def _check_suspects(self, plan: StepPlan) -> None:
+        epoch = self._session.progress.completed_epochs
+        # Between epochs, another scheduler may have lowered the rate.
+        is_own_change = epoch == self._epoch or len(self._decays or ()) == 1
+        self._epoch = epoch
+        for scheduler, (planned, problem, earlier) in list(self._suspects.items()):
+            rate = sum(self._session.executor.rates.unscaled())
+            self._suspects[scheduler] = planned, problem, rate
+            if rate < earlier and is_own_change:
+                self._warn(scheduler, planned, problem, plan)
+                return
+
     def _warn(self, scheduler: Any, planned: int, problem: str, plan: StepPlan) -> None:
         self._decays = WeakKeyDictionary()
+        self._suspects.clear()
         if 0 in plan.membership.ranks:
             advice = self.advice or (
                 f"To stretch it over the run, pass scheduler= and scheduler_steps={planned} to "
                 "shoal.init, and do not step it yourself."
             )
+            if not self.advice and (hold := self._name_hold_option(plan)):
+                advice += f" Or hold the batch with {hold}."
             if lines := self.list_lines():
                 problem += f". The script read len(loader) at {', '.join(lines)}"
             advice = advise(
                 advice, "Keep the global batch and the length that the tool has planned for."
             )
             _log.warning("The %s schedule %s.%s", type(scheduler).__name__, problem, advice)
+
+    def _name_hold_option(self, plan: StepPlan) -> str:
+        """Return the option that would have kept the number of steps, if a resize has changed it."""
+        session, source = self._session, self._session.epochs.source
+        first_batch = session.executor.scaling.first_batch or plan.global_batch
+        if source is None or session.length.growth or first_batch == plan.global_batch:
+            return ""
+        return name_hold_option(session, source, first_batch, is_launched=is_started_by_shoal())

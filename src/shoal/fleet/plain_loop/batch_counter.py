@@ -59,6 +59,14 @@ class BatchCounter:
         self._next: int | None = None
         self._spans_epochs = False
         self._may_be_counted = True
+        self._trains_each_batch = False
+
+    def note_training(self, *, trains_each_batch: bool) -> None:
+        """Say whether each batch so far has had one backward pass, in a loop over ``fleet.epochs``.
+
+        No code between the loop and the fleet has then skipped, grouped or prefetched a batch.
+        """
+        self._trains_each_batch = trains_each_batch
 
     def begin_loop(self) -> None:
         """Note a call of ``fleet.epochs`` or ``fleet.steps``."""
@@ -119,6 +127,8 @@ class BatchCounter:
         self, iterator: Any, path: _Path, number: int | None, expected: int | None, is_plain: bool
     ) -> bool:
         """Move one iterator's count from ``expected``, which is None if it is new, to ``number``."""
+        if self._trains_each_batch and id(iterator) not in self._chained:
+            path = _Path.ONE_TO_ONE
         if number == (expected or 0) and path is _Path.ONE_TO_ONE:
             return True
         if type(iterator) is zip:

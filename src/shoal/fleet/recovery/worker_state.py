@@ -15,6 +15,7 @@ import torch
 from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal._support.trees import list_tensors
+from shoal._support.warning_log import caveats
 from shoal.distributed.base import Position, Tree
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
@@ -514,7 +515,9 @@ class WorkerState:
             self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
             has_undone = self._model.undo_setup(state, versions)
         if has_undone:
-            logger.warning(
+            # A joiner repeats the set-up of the run's start. A resume may have been given new weights.
+            report = logger.warning if self.is_resumed else caveats.info
+            report(
                 "Ignored the weights that the script set before training, because the run "
                 "continues from step %d.%s",
                 self.progress.step,
@@ -548,6 +551,7 @@ class WorkerState:
         with self._keeping_own_buffers(has_own=has_own_buffers):
             self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
         known_groups = len(executor.base_lrs)
+        has_resumed_itself = bool(executor.optimizer.state)
         # A script that resumes in another dtype needs its optimizer's state in that dtype.
         keep_dtypes = all(
             getattr(state["model"].get(name), "dtype", p.dtype) == p.dtype
@@ -563,7 +567,9 @@ class WorkerState:
         progress.load_state_dict(state["progress"])
         self.begun_epoch = state.get("begun_epoch", -1)
         executor.scaling.load_state_dict(state["rule"], workers=progress.workers)
-        self._adopt_base_lrs(state["base_lrs"], known_groups, from_peer=from_peer)
+        self._adopt_base_lrs(
+            state, known_groups, from_peer=from_peer, has_resumed_itself=has_resumed_itself
+        )
         if from_peer:
             executor.reducer.layout = {i: tuple(s) for i, s in state["bucket_layout"].items()}
         else:
@@ -689,26 +695,44 @@ class WorkerState:
         check_unchanged("optimizer (kind and group sizes)", own, state["optimizer_kind"])
         return missing
 
-    def _adopt_base_lrs(self, saved: list[float], known_groups: int, *, from_peer: bool) -> None:
-        base_lrs = self.executor.base_lrs
+    def _adopt_base_lrs(
+        self,
+        state: Mapping[str, Any],
+        known_groups: int,
+        *,
+        from_peer: bool,
+        has_resumed_itself: bool,
+    ) -> None:
+        """Take the run's initial rates. Warn if the user may have chosen others for a resume.
+
+        Args:
+            has_resumed_itself: whether the script has loaded a state, and so a later rate, into its optimizer.
+        """
+        base_lrs, saved = self.executor.base_lrs, state["base_lrs"]
         base_lrs[known_groups : len(saved)] = saved[known_groups:]
         own = base_lrs[: len(saved)]
         if own == saved:
             return
-        if from_peer or self.keeps_lr:
-            base_lrs[: len(saved)] = saved
-            if self.explains_rates(own, saved):
-                return
-            advice = ""
-            if not from_peer:
-                advice = advise(
-                    "To change it, pass keep_lr=False to shoal.init.",
-                    "To change it, pass --lr-factor.",
-                )
-            logger.warning("Ignored the optimizer's lr %s. The run keeps %s.%s", own, saved, advice)
-        else:
+        if not (from_peer or self.keeps_lr):
             step = self.progress.step
             logger.warning("The base lr changes from %s to %s at step %d.", saved, own, step)
+            return
+        base_lrs[: len(saved)] = saved
+        if self.explains_rates(own, saved):
+            return
+        outcome = f"The run keeps {saved}."
+        rates = _read_parts(state)[_RATES].get("now", {})
+        is_written_by_loop = rates.get("is_user_owned") and not rates["schedulers"]
+        if is_written_by_loop:  # It may never have trained at its initial rate.
+            latest = [float(group.get("lr") or 0) for group in rates["groups"]]
+            outcome = f"The run continues with {latest}, until the script sets another."
+        if from_peer or (is_written_by_loop and has_resumed_itself):
+            caveats.info("Ignored the optimizer's lr %s. %s", own, outcome)
+        else:
+            advice = advise(
+                "To change it, pass keep_lr=False to shoal.init.", "To change it, pass --lr-factor."
+            )
+            logger.warning("Ignored the optimizer's lr %s. %s%s", own, outcome, advice)
 
 
 def _read_parts(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from shoal._support.warning_log import caveats
 from shoal.distributed.base import Membership
@@ -12,6 +13,8 @@ from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.session.steps import StepTracker
 
 _log = logging.getLogger(__name__)
+
+_LACKS_VALUES = "The result lacks their values, and so does any update or decision that uses it."
 
 
 def report_between_steps(message: str, *values: object) -> None:
@@ -23,13 +26,45 @@ def report_between_steps(message: str, *values: object) -> None:
 
 
 class PartialResults:
-    """Knows whether the workers that trained the open step and epoch are all still there."""
+    """Knows whether the workers that trained the open step and epoch are all still there.
+
+    Attributes:
+        has_step_collectives: whether the script's loop body sums or gathers through ``torch.distributed``.
+    """
 
     def __init__(self, worker_state: WorkerState, steps: StepTracker) -> None:
         self._worker_state = worker_state
         self._progress = worker_state.progress
         self._steps = steps
         self._is_epoch_partial = False
+        self.has_step_collectives = False
+        self._summarize_state: Callable[[], object] | None = None
+        # The sums and gathers of this loop body, and of the one before.
+        self._calls = 0
+        self._earlier_calls = 0
+        # A report that waits for the end of the body, and the state's summary at its collective.
+        self._pending: tuple[str, object] | None = None
+        steps.on_body_end.append(self._end_body)
+
+    def watch(self, summarize_state: Callable[[], object]) -> None:
+        """Set the function whose result differs if the script has changed the training state."""
+        self._summarize_state = summarize_state
+
+    def note_collective(self) -> None:
+        if self._steps.in_step:
+            self.has_step_collectives = True
+            self._calls += 1
+
+    def _end_body(self) -> None:
+        self._earlier_calls, self._calls = self._calls, 0
+        pending, self._pending = self._pending, None
+        if pending is None or self._summarize_state is None:
+            return
+        problem, summary = pending
+        if summary == self._summarize_state():
+            caveats.info("%s The result lacks their values, so a logged mean is inexact.", problem)
+        else:
+            report_between_steps("%s %s", problem, _LACKS_VALUES)
 
     def note_lost_workers(self, previous: Membership | None, membership: Membership) -> None:
         progress = self._progress
@@ -48,7 +83,11 @@ class PartialResults:
             self._is_epoch_partial = False
 
     def warn_if_step_is_partial(self, call: str, present: int) -> None:
-        """Warn if a sum or gather that follows a step in its loop body lacks one of that step's workers."""
+        """Warn if a sum or gather that follows a step in its loop body lacks one of that step's workers.
+
+        Many loops sum their loss in every step, only to log it. Such a call gets no warning if the rest of
+        the body leaves the state as it is. A rarer one may belong to a validation, which decides what is saved.
+        """
         if not self._steps.in_step or self._steps.plan is None or self._steps.are_local:
             return
         names = self._steps.plan.membership.names
@@ -56,17 +95,21 @@ class PartialResults:
         if present >= expected or len(self._steps.plan.membership.ranks) == len(names):
             return
         is_committed = self._steps.last is not None and self._steps.last.plan is self._steps.plan
-        report_between_steps(
-            "Only %d of %d workers took part in %s at %s, because the others have left or failed. %s",
-            present,
-            expected,
-            call,
-            find_script_line(),
-            "The result lacks their values, and so does any update or logged mean that uses it."
-            if is_committed
-            else "The step is retried, so a log that the script writes itself gets an extra row with "
-            f"that result.{advise('fleet.log() leaves that row out.', '')}",
+        problem = (
+            f"Only {present} of {expected} workers took part in {call} at {find_script_line()}, because "
+            "the others have left or failed."
         )
+        if not is_committed:
+            caveats.info(
+                "%s The step is retried, so a log that the script writes itself gets an extra row with "
+                "that result.%s",
+                problem,
+                advise("fleet.log() leaves that row out.", ""),
+            )
+        elif 0 < self._calls <= self._earlier_calls and self._summarize_state is not None:
+            self._pending = self._pending or (problem, self._summarize_state())
+        else:
+            report_between_steps("%s %s", problem, _LACKS_VALUES)
 
     def note_if_epoch_is_partial(self, call: str) -> None:
         """Tell ``shoal check`` about a sum or gather after an epoch whose totals may be gone."""

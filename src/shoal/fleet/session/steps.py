@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from torch import Tensor
+
 from shoal.data.spans import Span
 from shoal.fleet.recorder import RunRecorder, describe
 from shoal.fleet.recovery.worker_state import WorkerState
@@ -28,6 +30,8 @@ class StepTracker:
         is_alone_in_failed_step: the rest of this loop body will be undone, and peers may not be running it.
         evaluations: evaluations since the last step.
         on_ranks_used: called before the script runs a step, or code between epochs, with the current ranks.
+        on_backward: called with a loss before its backward pass.
+        on_body_end: called when the script has finished a step's loop body.
     """
 
     def __init__(
@@ -55,6 +59,8 @@ class StepTracker:
         self.evaluations = 0
         self.on_commit: Final[Callbacks[[CommittedStep]]] = Callbacks()
         self.on_ranks_used: Final[Callbacks[[]]] = Callbacks()
+        self.on_backward: Final[Callbacks[[Tensor]]] = Callbacks()
+        self.on_body_end: Final[Callbacks[[]]] = Callbacks()
 
     def open(self, plan: StepPlan, upcoming: Callable[[int], Iterable[Span]]) -> None:
         self.plan = plan
@@ -111,6 +117,7 @@ class StepTracker:
 
     def exit(self) -> None:
         """Take the step back from the user's loop."""
+        self.on_body_end.call()
         self.in_step = False
         self.is_alone_in_failed_step = False
 
