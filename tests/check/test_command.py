@@ -20,6 +20,7 @@ SCRIPT = Path(__file__).with_name("script.py")
 STATE_SCRIPT = Path(__file__).with_name("state_script.py")
 SHARDED_SCRIPT = Path(__file__).with_name("sharded_script.py")
 RESIZED_SCRIPT = Path(__file__).with_name("resized_script.py")
+HELD_SCRIPT = Path(__file__).with_name("held_script.py")
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RESULTS = ("model.pt", "model.safetensors", "log.txt", "real_run/events.jsonl")
 
@@ -213,7 +214,7 @@ def test_a_batch_index_that_passes_a_stored_length_is_found(project):
     assert found["step"] > 100_000
     assert found["detail"].endswith(f"of 100000 ({find_line('assert index')})")
     assert "Call len() inside the loop" in found["cause"]
-    assert found["cause"].endswith("--global-batch 4 (for a start on two workers).")
+    assert found["cause"].endswith("--batch-policy split:4 (for a start on two workers).")
     (warning,) = report["resize_warnings"]
     assert find_line("length = len(batches)") in warning
 
@@ -267,6 +268,32 @@ def test_a_script_that_wraps_only_above_one_worker_and_needs_every_epoch_passes(
     assert (code, report["resizes"]) == (0, [2, 1, 2]), report
     (gap,) = report["not_checked"]
     assert find_line("history[epoch]") in gap
+
+
+@pytest.mark.parametrize(
+    ("option", "feature", "code", "words"),
+    [
+        ("--global-batch=8", "token_mean", 1, "calls all_reduce at"),
+        ("--batch-policy=split:8", "token_mean best", 0, ""),
+        *(
+            pytest.param(*case, marks=pytest.mark.release_check)
+            for case in [
+                ("--global-batch=8", "best", 1, "writes best.pt at"),
+                ("--batch-policy=split:8", "stored_size", 1, "has stored"),
+                ("--batch-policy=split:8", "dropout", 0, "such as dropout's"),
+                ("--batch-policy=split:8", "batch_norm", 0, "BatchNorm"),
+            ]
+        ),
+    ],
+)
+def test_a_held_batch_is_compared_between_sizes(project, option, feature, code, words):
+    found, report = check(project, "--steps", "12", option, HELD_SCRIPT, *feature.split())
+    assert found == code, report
+    explained = [each["cause"] for each in report["differences"]] + report["not_checked"]
+    assert [words in text for text in explained] == [True] * bool(words), report
+    assert ("--batch-policy split:8" in str(explained)) == ("global" in option)
+    if not words:
+        assert "state" in report["compared"]
 
 
 def test_an_interrupted_check_restores_the_files(project):

@@ -15,6 +15,8 @@ SETUP = {
     **dict.fromkeys(("micro_batch", "local_batch"), 4),
     "global_batch": 8,
     "batch_policy": "proportional",
+    "hold_option": "--batch-policy split:8",
+    "can_split": True,
     "replica_size": 1,
     "epoch_samples": 8000,
     "max_epochs": 10,
@@ -240,7 +242,7 @@ def test_statistics_that_the_script_changes_only_after_a_resize_are_a_difference
         (
             [error("w0", "ValueError", "torch/optim/lr_scheduler.py")],
             "after a shrink from two workers to one",
-            "scheduler_steps=, and do not step it yourself, or hold the batch with --global-batch 8",
+            "scheduler_steps=, and do not step it yourself, or hold the batch with --batch-policy split:8",
         ),
         (
             [error("w3", "IndexError", after_training=True)],
@@ -306,3 +308,104 @@ def test_the_sources_of_those_warnings_exist():
         text = (source / f"{module.replace('.', '/')}.py").read_text()
         assert "logging.getLogger(__name__)" in text
         assert function is None or f"def {function}(" in text
+
+
+def change_weight_when_alone(amount, **fields):
+    def edit(row, first, scenario):
+        row |= fields
+        if scenario == "kill-and-join" and row["step"] > 2:
+            row["state"]["parameter w"] = number(row["step"] + amount)
+
+    return edit
+
+
+def repeat(action):
+    return {"kind": "repeat", "worker": "w1", "step": 2, "action": action, "consequence": "twice"}
+
+
+def check_held(script, policy):
+    script.setup |= {"batch_policy": policy, "global_batch": 32}
+    return script.check("--batch-policy", f"{policy}:32")
+
+
+@pytest.mark.parametrize("can_split", [True, False])
+def test_a_constant_batch_excuses_no_collective(script, can_split):
+    script.edit = change_weight_when_alone(0.01, has_collectives=True)
+    script.more_rows["kill-and-join"] = [repeat("calls all_reduce at train.py:7")]
+    script.setup["can_split"] = can_split
+    code, (difference, cause) = check_held(script, "constant")
+    assert (code, difference[:34]) == (1, "DIFFERENT (kill and join, step 3):")
+    assert "calls all_reduce at train.py:7" in cause
+    assert ("--batch-policy split:32" if can_split else "--workers N:N") in cause
+
+
+@pytest.mark.parametrize(
+    ("actions", "code", "start"),
+    [
+        (["calls all_reduce"], 0, "Warning: "),
+        (["calls all_reduce", "writes best.pt"], 1, "DIFFERENT"),
+    ],
+)
+def test_a_repeated_write_is_a_difference_although_the_weights_agree(script, actions, code, start):
+    script.more_rows["kill-and-join"] = list(map(repeat, actions))
+    found, lines = check_held(script, "constant")
+    assert (found, lines[0].startswith(start), actions[-1] in lines[0]) == (code, True, True)
+    assert "--batch-policy split:32" in str(lines)
+
+
+def test_a_split_batch_is_compared_as_one_and_may_round_differently(script):
+    script.edit = change_weight_when_alone(0.01)
+    code, (verdict, _) = check_held(script, "split")
+    assert code == 0
+    assert verdict.endswith(
+        "Compared: learning rate, state; between runs of one size, samples, loss."
+    )
+    for scenario in ("kill-and-join", "resize"):
+        overrides = script.launches[scenario][0].config.overrides
+        assert (overrides.batch_policy, overrides.global_batch) == ("split:8", None)
+
+
+def test_a_split_batch_must_give_the_same_update(script):
+    script.edit = change_weight_when_alone(1, has_collectives=True)
+    code, (difference, cause) = check_held(script, "split")
+    assert (code, "parameter w" in difference, "has stored" in cause) == (1, True, True)
+
+
+@pytest.mark.parametrize(
+    ("effect", "reason"),
+    [("has_draws", "dropout"), ("has_local_norm", "BatchNorm"), ("has_low_precision", "16-bit")],
+)
+def test_what_follows_the_split_is_named_as_not_checked(script, effect, reason):
+    script.edit = change_weight_when_alone(1, **{effect: True})
+    code, (verdict, _, gap) = check_held(script, "split")
+    assert (code, verdict.endswith("one size, samples, loss, state.")) == (0, True)
+    assert gap.startswith("Not checked: the weights on another number of workers") and reason in gap
+
+
+@pytest.mark.parametrize(("square", "code"), [(1e-16, 0), (0.5, 1)])
+def test_a_weight_that_only_rounding_noise_updates_is_no_difference(script, square, code):
+    def edit(row, first, scenario):
+        row["state"]["parameter bias"] = number(scenario == "kill-and-join" and row["step"] > 2)
+        if row["step"] > 1:
+            row["state"]["optimizer state w.exp_avg_sq"] = number(1)
+            row["state"]["optimizer state bias.exp_avg_sq"] = number(square)
+
+    script.edit = edit
+    assert check_held(script, "split")[0] == code
+
+
+@pytest.mark.parametrize("kind", ["state", "rank_state"])
+def test_a_registered_temporary_is_only_noted(script, kind):
+    name = "registered state x" if kind == "state" else "per-rank state x"
+
+    def edit(row, first, scenario):
+        is_new = row["step"] == first > 1
+        row.setdefault(kind, {})[name] = number(0 if is_new else row["rank"] + 1)
+
+    script.edit = edit
+    code, (note, verdict, _) = script.check()
+    assert (code, verdict[:4], f"After a restart, {name} had another value" in note) == (
+        0,
+        "SAME",
+        True,
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shoal.check.comparison import LOSS, LR, SAMPLES, STATE, Difference, join_names
-from shoal.check.trace import FILE, FRAMEWORK, RANK, VARIABLE
+from shoal.check.trace import FILE, FRAMEWORK, RANK, VARIABLE, Row
 
 NOT_REPEATABLE = (
     "Two identical runs differ too, so the script uses randomness that the start seed does not "
@@ -18,6 +18,12 @@ STATISTICS_FOLLOW_SIZE = (
 SAMPLER_FOLLOWS_SIZE = (
     "The script chooses its sampler by the number of workers. Use the DistributedSampler on one worker "
     "too, which works after shoal.init_process_group()."
+)
+SPLIT_FOLLOWS_SIZE = (
+    "Each worker's batch grows when another one leaves, and the result follows that. Look for a world size "
+    "or a batch size that the script has stored, a loss that is a sum over the batch, and a value that is "
+    "computed from one worker's samples only. Call torch.distributed.get_world_size() at each use, and "
+    "take the mean over the batch."
 )
 FIX_SIZE = "fix the size with --workers N:N"
 # The likely cause of a difference, by the first word of the entry's name, or else by the quantity.
@@ -141,6 +147,26 @@ def explain_adapted(*, after_restart: bool) -> str:
     return f"The script's result depends on the number of workers. If the difference matters, {FIX_SIZE}."
 
 
+def explain_repeat(repeat: Row | None, split_batch: int | None) -> str:
+    """Explain a difference between sizes under a constant global batch.
+
+    Args:
+        repeat: what the loop's body was seen to do for each micro-batch.
+        split_batch: the N of ``split:N``, or None if the data cannot be split.
+    """
+    cause = (
+        "To hold the global batch on fewer workers, each runs the loop's body for several batches."
+    )
+    if repeat is not None:
+        cause += f" For each, the script {repeat['action']}, {repeat['consequence']}."
+    if split_batch is None:
+        return f"{cause} split:N cannot divide this loader's batches, so {FIX_SIZE}."
+    return (
+        f"{cause} Hold the batch with --batch-policy split:{split_batch} instead, which gives each worker "
+        "one larger batch."
+    )
+
+
 def explain_later_change(difference: Difference, variables: Sequence[str]) -> str:
     """Explain an entry that a new process did not lack, but computed wrongly.
 
@@ -168,7 +194,7 @@ def explain_resize_error(
     place: str = "",
     *,
     has_stale_length: bool = False,
-    global_batch: int | None = None,
+    hold_option: str = "",
     is_adapted: bool = False,
 ) -> str:
     """Explain an exception that the script raises only after its number of workers has changed.
@@ -176,11 +202,11 @@ def explain_resize_error(
     Args:
         place: the file in which it was raised.
         has_stale_length: whether the run has warned about a stored ``len(loader)``.
-        global_batch: the one that would keep the number of steps, if the run does not hold it yet.
+        hold_option: the one that would keep the number of steps, if the run does not hold its batch yet.
     """
     if is_adapted:
         return f"The script depends on the number of workers that it started with, so {FIX_SIZE}."
-    hold = f", or hold the batch with --global-batch {global_batch}" if global_batch else ""
+    hold = f", or hold the batch with {hold_option}" if hold_option else ""
     if place.endswith("lr_scheduler.py"):
         return (
             "Fewer workers take more steps than the scheduler is planned for. Pass it to shoal.init as "

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from shoal.check.trace import FILE, FRAMEWORK, RANK, RUNNING_STATISTICS, VARIABLE, Row
+from shoal.check.trace import FILE, FRAMEWORK, RANK, REPEATED, RUNNING_STATISTICS, VARIABLE, Row
 
 SAMPLES = "samples"
 LR = "learning rate"
@@ -17,8 +17,13 @@ ERROR = "error"
 # Relative. With two micro-batches per step, one and two workers add the same numbers.
 _TOLERANCE = 1e-4
 _STATE_TOLERANCE = 2e-5
+# Runs that add in another order must agree within this share of what training has changed.
+_MOVEMENT_TOLERANCE = 0.01
+# Adam turns a gradient that is only rounding noise into whole updates. Its squares are this much smaller.
+_NOISE_SHARE = 1e-10
+_OPTIMIZER = "optimizer state "
 _MAX_LISTED = 5
-_BESIDE_WEIGHTS = ("registered", RANK, FRAMEWORK, VARIABLE, FILE)
+_BESIDE_WEIGHTS = ("registered", RANK, FRAMEWORK, VARIABLE, FILE, REPEATED)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,13 +70,18 @@ class Difference:
 
 
 def list_differences(
-    reference: Sequence[Row], steps: Sequence[Row], skipped: Collection[str]
+    reference: Sequence[Row],
+    steps: Sequence[Row],
+    skipped: Collection[str],
+    *,
+    rounds_differently: bool = False,
 ) -> Iterator[Difference]:
     """Compare every worker's steps with the reference's, in the order in which things happen.
 
     Args:
         skipped: the quantities and state entries that are not compared. ``RANK`` stands for all state that
             may belong to a rank, including variables.
+        rounds_differently: whether the runs add the same numbers in another order.
     """
     # A rank is compared with the same rank, or else with the first of its shard, which is never idle.
     ordered = sorted(reference, key=lambda row: -row.get("rank", 0))
@@ -92,9 +102,11 @@ def list_differences(
                 if part == SAMPLES:
                     found = _compare_samples(batches, row)
                 elif part == STATE:
-                    found = _compare_state(expected, row, "state")
+                    initial = first.get((1, row.get("shard", 0)), {})
+                    margins = _find_margins(initial, expected) if rounds_differently else {}
+                    found = _compare_state(expected, row, "state", margins)
                 elif part == RANK:
-                    found = _compare_state(expected, row, "rank_state")
+                    found = _compare_state(expected, row, "rank_state", {})
                 elif part == VARIABLE:
                     found = _compare_variables(expected, row)
                 else:
@@ -123,11 +135,43 @@ def _compare_numbers(quantity: str, expected: Row, row: Row) -> Iterator[tuple[s
             yield "", f"the {quantity} is {found:.7g} instead of {wanted:.7g}"
 
 
-def _compare_state(expected: Row, row: Row, key: str) -> Iterator[tuple[str, str]]:
+def _find_margins(initial: Row, expected: Row) -> dict[str, float]:
+    """Return how far rounding may move each entry, from the largest change among those of its kind."""
+    state, earlier = expected.get("state", {}), initial.get("state", {})
+    kinds = {name: _name_kind(name) for name in state}
+    largest: dict[str, float] = dict.fromkeys(kinds.values(), 0.0)
+    for name, sketch in state.items():
+        before = earlier.get(name, {}).get("numbers", ())
+        pairs = itertools.zip_longest(sketch["numbers"], before, fillvalue=0.0)
+        changes = [abs(now - then) for now, then in pairs]
+        largest[kinds[name]] = max([largest[kinds[name]], *filter(math.isfinite, changes)])
+    margins = {name: _MOVEMENT_TOLERANCE * largest[kind] for name, kind in kinds.items()}
+    for name, sketch in state.items():
+        if (
+            name.startswith(_OPTIMIZER)
+            and sketch["numbers"][0] < _NOISE_SHARE * largest[kinds[name]]
+        ):
+            parameter = name.removeprefix(_OPTIMIZER).rpartition(".")[0]
+            margins[f"parameter {parameter}"] = 4 * largest.get("parameter", 0.0)
+    return margins
+
+
+def _name_kind(name: str) -> str:
+    """Return what the entries of similar size have in common, such as ``exp_avg`` or their part."""
+    if name.startswith("parameter"):
+        return "parameter"
+    return (
+        name.rpartition(".")[2] if name.startswith(_OPTIMIZER) else name.rpartition(".")[0] or name
+    )
+
+
+def _compare_state(
+    expected: Row, row: Row, key: str, margins: Mapping[str, float]
+) -> Iterator[tuple[str, str]]:
     if key not in row or key not in expected:  # the worker had no samples in this step
         return
     owner = row["worker"] if key == "state" else f"rank {row['rank']}"
-    for name, text in _compare_sketches(expected[key], row[key]):
+    for name, text in _compare_sketches(expected[key], row[key], margins):
         yield name, f"before the step, {owner}'s {name} {text}"
 
 
@@ -192,6 +236,17 @@ def is_lost_at_restart(
     return False
 
 
+def is_set_again(difference: Difference, reference: Sequence[Row], steps: Sequence[Row]) -> bool:
+    """Whether a part that differs after a restart or a failed attempt is right in that worker's next step."""
+    own = {row["step"]: row for row in steps if row["worker"] == difference.worker}
+    row, following = own.get(difference.step, {}), own.get(difference.step + 1)
+    if following is None or not row.get("is_first_or_retry") or row["first_step"] == 1:
+        return False
+    place = following["step"], following["rank"]
+    expected = [each for each in reference if (each["step"], each["rank"]) == place]
+    return bool(expected) and not _differs(difference.name, expected[0], following)
+
+
 def _differs(name: str, first: Row, second: Row) -> bool:
     """Whether a variable or a state entry differs between two steps."""
 
@@ -220,7 +275,9 @@ def compare_files(expected: Row, files: Row, step: int) -> Iterator[Difference]:
             )
 
 
-def _compare_sketches(expected: Row, sketches: Row) -> Iterator[tuple[str, str]]:
+def _compare_sketches(
+    expected: Row, sketches: Row, margins: Mapping[str, float] | None = None
+) -> Iterator[tuple[str, str]]:
     for name in {**expected, **sketches}:
         found, wanted = (each.get(name, {"type": "missing"}) for each in (sketches, expected))
         if found["type"] != wanted["type"]:
@@ -228,7 +285,8 @@ def _compare_sketches(expected: Row, sketches: Row) -> Iterator[tuple[str, str]]
             continue
         pairs = list(zip(found["numbers"], wanted["numbers"], strict=True))
         norm = max(pairs[0]) if pairs else 0.0
-        if all(_is_close(a, b, _STATE_TOLERANCE * norm + 1e-12) for a, b in pairs):
+        tolerance = _STATE_TOLERANCE * norm + (margins or {}).get(name, 0.0) + 1e-12
+        if all(_is_close(a, b, tolerance) for a, b in pairs):
             continue
         if found["type"] == "number":
             yield name, f"is {pairs[1][0]:.7g} instead of {pairs[1][1]:.7g}"

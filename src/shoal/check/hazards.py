@@ -19,7 +19,7 @@ _FINISHED_FRACTION = 0.8
 @dataclass(frozen=True)
 class Hazard:
     """A warning. ``kind`` is ``schedule``, ``shared_file``, ``guard``, ``stored_size``, ``seed``,
-    ``file``, ``caveat`` or ``note``."""
+    ``file``, ``held_batch``, ``caveat`` or ``note``."""
 
     kind: str
     text: str
@@ -74,15 +74,9 @@ def _mean_advance(steps: Sequence[Row], name: str, *, across_epochs: bool) -> fl
     return sum(advances) / max(1, len(advances))
 
 
-def find_caveats(outcome: Outcome, *, accumulates: bool) -> Iterator[Hazard]:
-    """Return what a real run does not print, because it is right in some scripts.
-
-    Args:
-        accumulates: whether the user's batch, and not only the check's, can need several micro-batches.
-    """
-    for row in outcome.of_kind("caveat"):
-        if accumulates or not row["needs_accumulation"]:
-            yield Hazard("caveat", row["text"])
+def find_caveats(outcome: Outcome) -> list[Hazard]:
+    """Return what a real run does not print, because it is right in some scripts."""
+    return [Hazard("caveat", row["text"]) for row in outcome.of_kind("caveat")]
 
 
 def find_worker_hazards(outcome: Outcome, *, is_adapted: bool = False) -> Iterator[Hazard]:
@@ -115,8 +109,8 @@ def find_worker_hazards(outcome: Outcome, *, is_adapted: bool = False) -> Iterat
             yield Hazard(
                 "stored_size",
                 f"The script read the {what} before training, at {join_names(places)}. What it computes "
-                "from that does not follow a resize. If it has to, as for a gather, a mean or a "
-                f"rank-0 guard, {remedy}.",
+                "from that does not follow a resize. If it has to, as for a gather or a mean over "
+                f"the workers, {remedy}.",
             )
     for row in outcome.rows:
         if row["kind"] == "note":

@@ -20,6 +20,7 @@ from itertools import groupby
 from pathlib import Path
 
 from shoal.check import causes
+from shoal.check.across_sizes import HELD_POLICIES
 from shoal.check.comparison import Difference
 from shoal.check.scenarios import CheckPlan, Launch, Outcome, count_run_steps
 from shoal.check.trace import Instructions, Row, read_trace
@@ -37,27 +38,37 @@ MISSING_WORKERS = "shoal.fleet.default_group.peers"
 WARNING_SOURCES = {
     "shoal.fleet.checks.batch_change": None,
     "shoal.fleet.checks.rate_from_size": None,
+    "shoal.fleet.default_group.stored_values": None,
     STALE_LENGTH: None,
     SCHEDULE_LENGTH: None,
     MISSING_WORKERS: "warn_about_missing",
     "shoal.fleet.fleet": "_updates",
 }
-"""The loggers that warn about a resize, each with the function that does so if it has other warnings too.
-
-A stored rank or world size is not among them, because the check reports those without a resize.
-"""
+"""The loggers that warn about a resize, each with the function that does so if it has other warnings too."""
 
 
 def fit_to_two_workers(overrides: RunOverrides, setup: Row) -> RunOverrides:
     """Return the options for a start on two workers that correspond to the user's.
 
     A DDP script's ``len(loader)`` is true if each worker starts with one local batch. So for such a script
-    a ``--global-batch`` of k local batches stands for a start on k workers, and two workers get two.
+    a held batch of k local batches stands for a start on k workers, and two workers get two.
     """
     batch, local = overrides.global_batch, setup["local_batch"]
+    is_split = setup["batch_policy"] == "split" and overrides.batch_policy is not None
+    if is_split:
+        batch = setup["global_batch"]
     if batch is None or batch % local or overrides.batch_growth or not setup["follows_start_size"]:
         return overrides
-    return replace(overrides, global_batch=2 * setup["replica_size"] * local)
+    return hold_batch(overrides, 2 * setup["replica_size"] * local, is_split=is_split)
+
+
+def hold_batch(overrides: RunOverrides, samples: int, *, is_split: bool) -> RunOverrides:
+    """Return the options with a split or a constant global batch in place of their own policy."""
+    if is_split:
+        return replace(
+            overrides, global_batch=None, batch_growth=None, batch_policy=f"split:{samples}"
+        )
+    return replace(overrides, global_batch=samples, batch_growth=None, batch_policy=None)
 
 
 def find_obstacle(setup: Row) -> str:
@@ -149,7 +160,7 @@ def list_warnings(outcome: Outcome, *, omits_schedules: bool) -> list[str]:
 
 def _qualify_batch(advice: str) -> str:
     """The user's run may start on more workers than the check's, and then has a larger batch to hold."""
-    return re.sub(r"--global-batch \d+", r"\g<0> (for a start on two workers)", advice)
+    return re.sub(r"(--global-batch |split:)\d+", r"\g<0> (for a start on two workers)", advice)
 
 
 def explain_error(
@@ -161,7 +172,7 @@ def explain_error(
         return error
     size = setup["replica_size"]
     number = int(error.worker.removeprefix("w"))
-    is_held = setup["batch_policy"] == "constant"
+    is_held = setup["batch_policy"] in HELD_POLICIES
     has_grown = number >= 3 * size or list_sizes(outcome)[1:] == [1, 2]
     if number < 2 * size:
         situation = "after a shrink from two workers to one"
@@ -182,7 +193,7 @@ def explain_error(
     cause = causes.explain_resize_error(
         rows[0].get("raised_in", ""),
         has_stale_length=STALE_LENGTH in sources,
-        global_batch=None if is_held or setup["has_own_data"] else setup["global_batch"],
+        hold_option="" if is_held else setup["hold_option"],
         is_adapted=is_adapted,
     )
     return replace(error, cause=_qualify_batch(cause))

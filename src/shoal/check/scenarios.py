@@ -66,11 +66,8 @@ def plan_check(setup: Row, steps: int | None, *, keeps_batch: bool = False) -> C
         length = steps or max(MIN_STEPS, rounds)
         return CheckPlan(steps=length, global_batch=None, epoch_steps=None, total_samples=None)
     # Addition is commutative, so two micro-batches give one and two workers the same bits.
-    batch = (
-        setup["global_batch"]
-        if keeps_batch
-        else 2 * setup["micro_batch"] * setup.get("replica_size", 1)
-    )
+    per_worker = setup["local_batch" if setup["batch_policy"] == "split" else "micro_batch"]
+    batch = setup["global_batch"] if keeps_batch else 2 * per_worker * setup.get("replica_size", 1)
     samples = setup["epoch_samples"]
     per_epoch = math.ceil(samples / batch) if samples else math.inf
     per_epoch = min(per_epoch, setup["limit_steps"] or math.inf)

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from shoal._support.limits import available_cpus
-from shoal.check import causes, comparison, hazards, resize
+from shoal.check import across_sizes, causes, comparison, hazards, resize
 from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, Difference, join_names
 from shoal.check.hazards import Hazard
 from shoal.check.scenarios import (
@@ -27,7 +27,7 @@ from shoal.check.scenarios import (
     plan_check,
     run_scenario,
 )
-from shoal.check.trace import FILE, FRAMEWORK, RANK, TEXT, VARIABLE, Instructions, Row
+from shoal.check.trace import FILE, FRAMEWORK, RANK, REPEATED, TEXT, VARIABLE, Instructions, Row
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
@@ -55,7 +55,7 @@ class CheckReport:
             in training that ended the check, if there was one.
         resizes: the numbers of workers that trained in the resize scenario, in order.
         resize_warnings: what the run itself said about those changes.
-        not_checked: what that scenario could not cover, each with the reason.
+        not_checked: what that scenario, or the comparison of sizes, could not cover, each with the reason.
     """
 
     verdict: str = "same"
@@ -130,12 +130,14 @@ class _Reference:
 
     Attributes:
         repeat: the same run again, once a difference has made that necessary.
+        body_actions: what its loop body did once for each micro-batch.
         unrepeatable: the first step at which each quantity and entry differs in that run.
     """
 
     workers: int
     steps: list[Row]
     files: dict[str, Row]
+    body_actions: list[Row] = field(default_factory=list[Row])
     repeat: Outcome | None = None
     unrepeatable: dict[tuple[str, str], int] | None = None
 
@@ -176,6 +178,9 @@ class _ScriptCheck:
         self._user_overrides = config.overrides
         self._is_adapted = config.overrides.adapt is not None
         self._imposes_batch = False
+        # The name of the user's policy if that holds the batch, and its samples.
+        self._held_policy = ""
+        self._held_samples = 0
         self._scratch = scratch
         self._unit = "workers" if config.replica_size == 1 else "replicas"
         self._announce = announce
@@ -192,6 +197,7 @@ class _ScriptCheck:
         self._skipped_across_workers = {RANK}
         # Variables that differed after a restart, until the script set them again.
         self._temporaries: set[str] = set()
+        self._temporary_parts: set[str] = set()
 
     def run(self, steps: int | None) -> None:
         report = self.report
@@ -208,9 +214,17 @@ class _ScriptCheck:
                 "optimizer), and train with fleet.batches, backward and step."
             )
         self._setup = setups[0]
+        if (
+            self._setup["batch_policy"] in across_sizes.HELD_POLICIES
+            and not self._setup["sync_rule"]
+        ):
+            self._held_policy = self._setup["batch_policy"]
+            self._held_samples = self._setup["global_batch"]
         self._user_overrides = resize.fit_to_two_workers(self._user_overrides, self._setup)
         if self._user_overrides != self._config.overrides:
-            self._setup["global_batch"] = self._user_overrides.global_batch
+            self._setup["global_batch"] = (
+                2 * self._setup["replica_size"] * self._setup["local_batch"]
+            )
         self._has_own_randomness = bool(survey.of_kind("own_randomness"))
 
         # A DDP or Accelerate script derives its rates from the world size, so all its runs start with
@@ -249,6 +263,14 @@ class _ScriptCheck:
             if not self._is_adapted:
                 text += " Register what you need, and name the rest in fleet.ignore_state."
             self._warn(Hazard("note", text))
+        if self._temporary_parts and report.difference is None:
+            text = (
+                f"After a restart, {join_names(sorted(self._temporary_parts))} had another value until "
+                "the loop set it again. That changed nothing else that was compared."
+            )
+            self._warn(Hazard("note", text))
+        if self._held_policy == "split":  # A batch's digest has no counterpart of another size.
+            self._skipped_across_workers.add(SAMPLES)
         compared = [name for name in (SAMPLES, LR, LOSS, STATE) if name not in self._skipped]
         report.compared = [name for name in compared if name not in self._skipped_across_workers]
         report.compared_at_one_size = [name for name in compared if name not in report.compared]
@@ -264,10 +286,9 @@ class _ScriptCheck:
         """Give all further scenarios the user's options, with the check's own batch unless that is None."""
         overrides = replace(self._user_overrides, epoch_steps=epoch_steps)
         self._imposes_batch = global_batch is not None
-        if self._imposes_batch:
-            overrides = replace(
-                overrides, global_batch=global_batch, batch_growth=None, batch_policy=None
-            )
+        if global_batch is not None:
+            is_split = self._held_policy == "split"
+            overrides = resize.hold_batch(overrides, global_batch, is_split=is_split)
         self._config = replace(self._config, overrides=overrides)
 
     def _make_reference(self, outcome: Outcome, workers: int) -> _Reference:
@@ -280,11 +301,13 @@ class _ScriptCheck:
         }
         variables = {**changed, **self._instructions.variables}
         self._instructions = replace(self._instructions, variables=variables)
-        return _Reference(workers, steps, outcome.files)
+        return _Reference(workers, steps, outcome.files, outcome.of_kind("repeat"))
 
     def _keep_own_batch(self) -> None:
-        """Stop imposing a global batch. Runs of different sizes then take different steps."""
+        """Stop imposing a global batch. Unless the user holds one, sizes then differ in their steps."""
         self._set_overrides(None, self._config.overrides.epoch_steps)
+        if self._held_policy:
+            return
         self._skipped_across_workers |= {SAMPLES, LR, LOSS, STATE}
         text = (
             "This script does not run with the check's constant global batch, so it kept its own. Runs "
@@ -365,15 +388,22 @@ class _ScriptCheck:
     def _survives_join(self, middle: int) -> bool:
         last = self.report.steps
         size = self._config.replica_size
+        kill = min(2, middle)
+        if self._held_policy:
+            # In an accumulation, a rank's running count would be lost under any policy.
+            updates = (
+                row["step"] for row in self._reference.steps if not row.get("is_accumulated")
+            )
+            kill = max(kill, min(min(updates, default=0) + 1, last // 2))
         instructions = {
-            "kill_step": min(2, middle),
+            "kill_step": kill,
             "join_step": middle,
             "finish_step": last,
             "survivor": f"w{size}",  # the other holder of w0's shard
             "joiner": f"w{2 * size}",
         }
         joined = self._launch("kill and join", 2, [None], **instructions)
-        if joined.is_refused and self._imposes_batch:
+        if joined.is_refused and self._imposes_batch and not self._held_policy:
             # A worker that trains alone has had two micro-batches per step only because of the check.
             self._keep_own_batch()
             joined = self._launch("kill and join", 2, [None], **instructions)
@@ -460,7 +490,7 @@ class _ScriptCheck:
         directory = self._scratch / f"{len(self.report.scenarios)}-{name.replace(' ', '-')}"
         outcome = run_scenario(directory, list_launches(directory), reads_files=reads_files)
         if self._setup:
-            self._warn(*hazards.find_caveats(outcome, accumulates=self._setup["accumulates"]))
+            self._warn(*hazards.find_caveats(outcome))
         return outcome
 
     def _warn(self, *found: Hazard) -> None:
@@ -489,16 +519,34 @@ class _ScriptCheck:
                 f"Under {rule} the weights depend on the workers by design. To compare them, check "
                 "the script with the default sync rule too.",
             )
-        if self._config.allows_fsdp:  # Sums of more than two terms depend on their order.
-            self._skipped_across_workers |= {LOSS, STATE}
+        if self._rounds_differently:
+            # Nor are the losses of a split batch comparable, if they are sums.
+            self._skipped_across_workers |= {LOSS} if self._held_policy else {LOSS, STATE}
         if not self._setup["has_fixed_order"]:
             self._skip(
                 {SAMPLES, LOSS, STATE},
                 'With replayable=False, worker_data= or shards="fixed", the samples depend '
                 "on the workers.",
             )
-        for row in self._reference.steps:
-            self._skipped_across_workers.update(row.get("changed_buffers", ()))
+        if not self._held_policy:
+            for row in self._reference.steps:
+                self._skipped_across_workers.update(row.get("changed_buffers", ()))
+        effects = across_sizes.list_batch_effects(self._reference.steps)
+        if self._held_policy == "split" and across_sizes.LOCAL_NORM in effects:
+            self._skip_weights_across_sizes(effects)  # Its effect may be small, but is never zero.
+
+    def _skip_weights_across_sizes(self, effects: Sequence[str]) -> None:
+        self._skipped_across_workers |= {LOSS, STATE}
+        self.report.not_checked.append(
+            f"the weights on another number of workers. They differ, because {' and '.join(effects)}. "
+            "To find other causes, check the script without that"
+        )
+
+    @property
+    def _rounds_differently(self) -> bool:
+        """Whether runs of different sizes add more than two terms, whose sum depends on their order."""
+        has_own_batch = bool(self._held_policy) and not self._imposes_batch
+        return self._config.allows_fsdp or self._held_policy == "split" or has_own_batch
 
     def _agrees(self, reference: _Reference, outcome: Outcome, error: Difference | None) -> bool:
         """Compare the latest scenario with a reference, and list its new differences.
@@ -514,6 +562,8 @@ class _ScriptCheck:
                 break
             if self._is_listed(difference):
                 continue
+            if self._is_temporary(difference, reference, outcome, has_other_size=has_other_size):
+                continue
             if has_other_size and _is_edited_after_resize(difference, reference, outcome):
                 cause = causes.STATISTICS_FOLLOW_SIZE
                 if self._is_adapted:
@@ -527,6 +577,8 @@ class _ScriptCheck:
             if has_other_size and not earlier and self._is_imposed(difference, outcome):
                 continue
             cause = self._explain(difference, reference, outcome, earlier)
+            if has_other_size and cause != causes.NOT_REPEATABLE:
+                cause = self._explain_by_policy(difference, outcome) or cause
             self._conclude("different", replace(difference, cause=cause), scenario)
             if not difference.is_beside_weights:
                 return False
@@ -541,6 +593,8 @@ class _ScriptCheck:
         if error is not None:
             self._conclude("different", error, scenario)
             return False
+        if self._held_policy == "constant":
+            self._judge_repeats(outcome, scenario)
         # Variables and files may depend on the workers, but not on a restart.
         if restarts and not has_other_size and STATE not in self._skipped:
             self._temporaries.update(self._name_unequal_variables(reference, outcome.steps))
@@ -555,9 +609,82 @@ class _ScriptCheck:
         def list_skipped() -> set[str]:
             return self._skipped | (self._skipped_across_workers if has_other_size else set())
 
-        for found in comparison.list_differences(reference.steps, outcome.steps, list_skipped()):
+        for found in comparison.list_differences(
+            reference.steps,
+            outcome.steps,
+            list_skipped(),
+            rounds_differently=has_other_size and self._rounds_differently,
+        ):
             if list_skipped().isdisjoint((found.quantity, found.name)):
                 yield found
+
+    def _is_temporary(
+        self,
+        difference: Difference,
+        reference: _Reference,
+        outcome: Outcome,
+        *,
+        has_other_size: bool,
+    ) -> bool:
+        """Whether it is in a part that the loop overwrites in each step. Its effects are still compared."""
+        if not difference.name.startswith(("registered", RANK)):
+            return False
+        if has_other_size and difference.subject in self._temporary_parts:
+            return True
+        is_temporary = comparison.is_set_again(difference, reference.steps, outcome.steps)
+        if is_temporary:
+            self._temporary_parts.add(difference.subject)
+        return is_temporary
+
+    def _explain_by_policy(self, difference: Difference, outcome: Outcome) -> str:
+        """Return the cause of a difference between sizes, if the way to hold the batch explains it."""
+        if not self._held_policy or difference.quantity == SAMPLES:
+            return ""
+        if self._held_policy == "constant" and (repeats := self._list_repeats(outcome)):
+            return self._explain_repeat(repeats[0])
+        if (difference.quantity, difference.name) in comparison.list_split_entries(
+            self._two_workers
+        ):
+            return ""  # It differs between the ranks of one run.
+        if self._held_policy == "split":
+            return "" if self._is_adapted else causes.SPLIT_FOLLOWS_SIZE
+        return self._explain_repeat(None)
+
+    def _list_repeats(self, outcome: Outcome) -> list[Row]:
+        """Return what a loop body did for each micro-batch, in a scenario or in a reference on one worker."""
+        return outcome.of_kind("repeat") or self._reference.body_actions
+
+    def _explain_repeat(self, repeat: Row | None) -> str:
+        return causes.explain_repeat(
+            repeat, self._held_samples if self._setup["can_split"] else None
+        )
+
+    def _judge_repeats(self, outcome: Outcome, scenario: str) -> None:
+        """Report a repeated loop body, although the steps that were compared agree."""
+        repeats = self._list_repeats(outcome)
+        if not repeats or any(
+            found.cause == self._explain_repeat(repeats[0]) for found in self.report.differences
+        ):
+            return
+        repeat = across_sizes.find_lasting_repeat(repeats)
+        if (
+            STATE in self._skipped | self._skipped_across_workers
+        ):  # Nothing shows that it is harmless.
+            repeat = repeat or repeats[0]
+        if repeat is None:
+            text = "The compared steps agree, but other results may depend on the workers."
+            self._warn(Hazard("held_batch", f"{text} {self._explain_repeat(repeats[0])}"))
+            return
+        found = Difference(
+            step=repeat["step"],
+            quantity=STATE,
+            worker=repeat["worker"],
+            name=f"{REPEATED} body",
+            detail=f"on one worker, the script {repeat['action']}, for each of a step's batches",
+            cause=self._explain_repeat(repeat),
+        )
+        if not self._is_listed(found):
+            self._conclude("different", found, scenario)
 
     def _name_unequal_variables(self, reference: _Reference, steps: Sequence[Row]) -> list[str]:
         """Return the variables that differ in some steps, other than those known to differ in any run."""
@@ -614,7 +741,7 @@ class _ScriptCheck:
 
         That batch gives a lone worker two micro-batches per step, which some scripts never have.
         """
-        if self._setup["accumulates"] or difference.quantity == SAMPLES:
+        if self._held_policy or self._setup["accumulates"] or difference.quantity == SAMPLES:
             return False
         if (difference.quantity, difference.name) in comparison.list_split_entries(outcome.steps):
             return False
@@ -656,6 +783,8 @@ class _ScriptCheck:
                 text = f"{causes.NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
                 self._skip({LOSS, STATE}, text, is_inconclusive=True)
             return True
+        if self._held_policy:
+            return has_other_size and self._follows_division(difference, reference)
         reasons = sorted(name for name in self._skipped_across_workers if name.startswith("buffer"))
         if self._setup["batch_norm"] == "sync":
             reasons = ['batch_norm="sync"']
@@ -671,6 +800,21 @@ class _ScriptCheck:
         )
         self._warn(Hazard("note", text))
         return True
+
+    def _follows_division(self, difference: Difference, reference: _Reference) -> bool:
+        """If a held batch's result follows its division even in a correct script, say so and return True."""
+        effects = across_sizes.list_batch_effects(reference.steps)
+        if self._held_policy == "split":
+            own = self._list_changing_rank_state(difference.step)
+            effects += [
+                f"each rank has its own {name.removeprefix(f'{RANK} ')}" for name in own[:1]
+            ]
+        else:  # Its micro-batches are the same at every size.
+            is_rounded = self._rounds_differently and across_sizes.LOW_PRECISION in effects
+            effects = [across_sizes.LOW_PRECISION] if is_rounded else []
+        if effects:
+            self._skip_weights_across_sizes(effects)
+        return bool(effects)
 
     def _follows_statistics(self, difference: Difference, reference: _Reference) -> bool:
         """Whether BatchNorm's running statistics explain a difference between sizes.

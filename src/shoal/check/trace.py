@@ -2,8 +2,8 @@
 
 A scenario's directory holds ``instructions.json``, the run directory ``run``, and one journal per worker
 in ``trace``. A row's ``kind`` is ``setup``, ``step``, ``waiting``, ``joining``, ``file``, ``guard``,
-``caveat``, ``early_read``, ``note``, ``own_randomness``, ``skip``, ``resize_warning``, ``cut_short``, ``error``
-or ``exit``.
+``caveat``, ``early_read``, ``note``, ``own_randomness``, ``skip``, ``resize_warning``, ``repeat``,
+``cut_short``, ``error`` or ``exit``.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ VARIABLE = "variable"
 RANK = "per-rank"
 FRAMEWORK = "framework"
 FILE = "file"
+REPEATED = "repeated"
 RUNNING_STATISTICS = (".running_mean", ".running_var")
 """The endings of the names of BatchNorm's buffers."""
 

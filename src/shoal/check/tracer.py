@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import os
+import random
 import signal
 import time
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import torch
 
 from shoal._support.classes import is_instance
 from shoal._support.patches import Patch
+from shoal._support.torch_internals import input_metadata_of
+from shoal._support.trees import checksum
 from shoal.check import digests
+from shoal.check.across_sizes import HELD_POLICIES
 from shoal.check.resize_worker import ResizeWorker
 from shoal.check.trace import Row, TraceWriter, read_trace
-from shoal.data.epoch_readers import NoDataReader
-from shoal.fleet.batches.source import BatchSource, ShardSource
+from shoal.fleet.batches.source import BatchSource
+from shoal.fleet.checks.hold_option import can_split_batch, has_own_data, name_hold_option
 from shoal.fleet.default_group.registration import list_early_reads
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.overrides.scheduler_length import find_decay_steps
 from shoal.fleet.script.caller import list_frames
 from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.step.device import walk_graph
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.training_step import TrainingStep
 
@@ -51,6 +57,8 @@ class FleetTracer:
         self._attempt: Row = {}
         self._has_just_committed = False
         self._statistics_at_epoch_end: Row = {}
+        self._generators_at_batch = 0
+        self._repeats: set[str] = set()
 
     def install(self) -> None:
         begin_step = Fleet.begin_step
@@ -83,6 +91,7 @@ class FleetTracer:
                     start, stop = step._plan.micro_batches[step._fetched - 1]
                     self._attempt["samples"][f"{start}:{stop}"] = digests.digest_batch(batch)
                     self._attempt.setdefault("draws_from", torch.initial_seed())
+                    self._generators_at_batch = _digest_generators(step._session.device)
                 yield batch
 
         _TRACING.set(Fleet, "begin_step", traced_step)
@@ -115,10 +124,18 @@ class FleetTracer:
         batching = source.batching
         settings = source.reader.settings
         rule = fleet._rounds.rule if fleet._rounds else None
+        if batching.policy.name in HELD_POLICIES and not self._instructions.is_resize:
+            session.steps.on_backward.append(self._note_loss)
+        if batching.policy.name == "constant" and not self._instructions.is_resize:
+            fleet._held_batch.is_enabled = True
+            _TRACING.set(fleet._held_batch, "warn", self._record_repeat)
+        global_batch = batching.policy.global_batch(batching.local_batch, 2 * self._replica_size)
         self._trace.write(
             "setup",
             micro_batch=batching.micro_batch,
-            global_batch=batching.policy.global_batch(batching.local_batch, 2 * self._replica_size),
+            global_batch=global_batch,
+            hold_option=name_hold_option(session, source, global_batch),
+            can_split=can_split_batch(session, source),
             local_batch=batching.local_batch,
             batch_policy=batching.policy.name,
             replica_size=self._replica_size,
@@ -139,7 +156,7 @@ class FleetTracer:
             and "shards='fixed'" not in session.worker_state.settings["sync"],
             batch_norm=session.settings["batch_norm"],
             is_stream=settings.is_stream,
-            has_own_data=isinstance(source, ShardSource) or isinstance(source.reader, NoDataReader),
+            has_own_data=has_own_data(source),
             # Unlike an adapter, fleet.batches and fleet.steps take their position from the run alone.
             has_adapter=not any(frame.f_code is Fleet._batches.__code__ for frame in list_frames()),
             given_seed=session.worker_state.given_seed,
@@ -147,6 +164,28 @@ class FleetTracer:
         )
         if total := self._instructions.total_samples:
             session.length.fix_schedule_length(total)
+
+    def _record_repeat(self, action: str, consequence: str) -> None:
+        """Keep all that a repeated loop body does. A real run warns only about the first."""
+        if action not in self._repeats and self._fleet is not None:
+            self._repeats.add(action)
+            step = self._fleet._session.progress.step + 1
+            self._trace.write("repeat", step=step, action=action, consequence=consequence)
+
+    def _note_loss(self, loss: torch.Tensor) -> None:
+        """Note what makes this forward pass depend on how the batch is divided."""
+        if self._fleet is None or not self._attempt:
+            return
+        executor = self._fleet._session.executor
+        dtypes = {each.dtype for node in walk_graph(loss) for each in input_metadata_of(node)}
+        is_normalizing = any(layer.training for layer in executor.norm.layers)
+        found = {
+            "has_draws": _digest_generators(self._fleet._session.device)
+            != self._generators_at_batch,
+            "has_low_precision": bool(dtypes & {torch.float16, torch.bfloat16}),
+            "has_local_norm": is_normalizing and not executor.synchronizes_norm,
+        }
+        self._attempt |= {key: True for key, is_found in found.items() if is_found}
 
     def _await_survivor(self, session: WorkerSession) -> None:
         """Keep the joiner from joining before the planned step."""
@@ -247,6 +286,7 @@ class FleetTracer:
             "first_step": number - len(step.deferred),
             "has_ddp_batches": session.executor.has_ddp_batches,
             "ends_epoch": ends_epoch,
+            "is_accumulated": step.is_accumulated,
             "rank": self._fleet.rank,
             "shard": self._fleet.rank % self._replica_size,
         }
@@ -262,6 +302,13 @@ class FleetTracer:
         if finish is not None and number >= finish:
             self._trace.write("cut_short")
             self._fleet.stop()
+
+
+def _digest_generators(device: torch.device) -> int:
+    states = [torch.get_rng_state(), np.random.get_state(legacy=True), random.getstate()]
+    return checksum(
+        [*states, torch.cuda.get_rng_state(device)] if device.type == "cuda" else states
+    )
 
 
 def _has_prepared_scheduler(session: WorkerSession) -> bool:

@@ -120,9 +120,7 @@ def record_caveats(trace: TraceWriter) -> None:
 
     def write(record: logging.LogRecord) -> bool:
         if seen.add(text := record.getMessage()):
-            trace.write(
-                "caveat", text=text, needs_accumulation=hasattr(record, "needs_accumulation")
-            )
+            trace.write("caveat", text=text)
         return False
 
     caveats.setLevel(logging.INFO)

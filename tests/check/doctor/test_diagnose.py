@@ -100,6 +100,15 @@ def test_healthy_run_passes(run_dir: Path) -> None:
     assert found(checks, "global batch").value == "128 with 2 workers"
 
 
+def test_a_split_batch_needs_no_scaling_rule_and_shows_its_shares(run_dir: Path) -> None:
+    policy = {"name": "split", "samples": 192}
+    checks = examined(run_dir, changed(batch_policy=policy, scaling={"name": "unscaled"}))
+    assert worst(checks) == "ok"
+    assert found(checks, "samples per worker").value == "96 per pass, 192 on one worker"
+    assert found(checks, "accumulation").value == "none, one micro-batch a step"
+    assert "96 samples at a time" in found(checks, "batch norm").value
+
+
 TRAPS: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
     ("torch of the run", {"versions": {"torch": "2.12.0"}}, {}, "2.12.0 in the run", "torch==2.12"),
     ("shoal of the run", {"versions": {"shoal": "9.0"}}, {}, "9.0 in the run, 0.1.0", "shoal==9.0"),
@@ -178,6 +187,12 @@ WARNINGS: list[tuple[str, dict[str, Any], dict[str, Any], str]] = [
         },
         {},
         "1 of 3 workers",
+    ),
+    (
+        "samples per worker",
+        {"batch_policy": {"name": "split", "samples": 16}, "workers": 17, "batch_norm": "sync"},
+        {},
+        "1 of 17 workers",
     ),
     ("steps per epoch", {"samples": 100}, {}, "the training set has 100"),
     ("range, 2 workers", {"scaling": {"reference_batch": 7}}, {}, "tested only up to"),

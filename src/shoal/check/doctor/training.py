@@ -11,13 +11,14 @@ from typing import Any, cast
 from shoal.check.doctor.findings import Check, from_message, ok
 from shoal.check.doctor.machine import Machine
 from shoal.check.doctor.run_config import Config, get_integer, get_section
-from shoal.data.shares import shares
+from shoal.data.shares import shares, split_passes
 from shoal.errors import UsageError
 from shoal.fleet.step.batch_policy import (
     BatchPolicy,
     Capped,
     Constant,
     Proportional,
+    Split,
     idle_remedy,
     idle_workers,
 )
@@ -117,11 +118,13 @@ def _load_policy(config: Config) -> BatchPolicy:
     if name == "proportional":
         return Proportional()
     samples = next((policy[k] for k in ("samples", "cap", "global_batch") if policy.get(k)), None)
+    if name == "split" and isinstance(samples, int):
+        return Split(samples)
     if name in ("constant", "capped", "advised") and isinstance(samples, int):
         return Constant(samples) if name == "constant" else Capped(samples, str(name))
     raise UsageError(
-        f"run.json has batch_policy = {dict(policy)}. Expected proportional, or constant "
-        "or capped with samples. Check whether another version of shoal wrote this run."
+        f"run.json has batch_policy = {dict(policy)}. Expected proportional, or split, "
+        "constant or capped with samples. Check whether another version of shoal wrote this run."
     )
 
 
@@ -183,7 +186,10 @@ def batch_checks(config: Config) -> Iterator[Check]:
         )
     else:
         yield ok("micro batch", str(micro_batch))
-    if idle := idle_workers(global_batch, micro_batch, workers):
+    assigned = _assign_step(config)
+    if isinstance(policy, Split):
+        yield _check_split(assigned)
+    elif idle := idle_workers(global_batch, micro_batch, workers):
         pieces = math.ceil(global_batch / micro_batch)
         fix = idle_remedy(global_batch, workers)
         yield Check(
@@ -193,7 +199,7 @@ def batch_checks(config: Config) -> Iterator[Check]:
             rule=f"{global_batch} samples are {pieces} micro-batches",
             fix=fix,
         )
-    passes = max(map(len, shares(global_batch, micro_batch, workers)))
+    passes = max(map(len, assigned))
     text = f"{passes} micro-batches a step" if passes > 1 else "none, one micro-batch a step"
     yield ok("accumulation", text)
     if global_batch > samples:
@@ -204,6 +210,33 @@ def batch_checks(config: Config) -> Iterator[Check]:
             rule="A step cannot span two epochs",
             fix="Use a smaller local_batch or fewer workers",
         )
+
+
+def _assign_step(config: Config) -> list[list[int]]:
+    """Return the sizes of each worker's micro-batches in a full step."""
+    local_batch, workers = get_integer(config, "local_batch"), get_integer(config, "workers")
+    micro_batch, policy = get_integer(config, "micro_batch"), _load_policy(config)
+    samples = policy.global_batch(local_batch, workers)
+    if isinstance(policy, Split):
+        passes = math.ceil(local_batch / micro_batch)
+        assigned = split_passes(samples, max(1, samples // passes), workers)
+    else:
+        assigned = shares(samples, micro_batch, workers)
+    return [list(map(len, own)) for own in assigned]
+
+
+def _check_split(assigned: list[list[int]]) -> Check:
+    """Show how large a split batch is now, and how large it becomes."""
+    sizes = [own[0] for own in assigned if own]
+    if len(sizes) == len(assigned):
+        return ok("samples per worker", f"{max(sizes)} per pass, {sum(sizes)} on one worker")
+    return Check(
+        name="samples per worker",
+        level="warn",
+        value=f"{len(assigned) - len(sizes)} of {len(assigned)} workers have none",
+        rule=f"A pass has only {sum(sizes)} samples",
+        fix=f"Run at most {sum(sizes)} workers, or split a larger batch",
+    )
 
 
 def _read_replica_size(config: Config) -> int:
@@ -235,10 +268,15 @@ def norm_checks(config: Config) -> Iterator[Check]:
         yield ok("batch norm", "no layers")
         return
     mode = str(config.get("batch_norm", "worker"))
-    workers, micro_batch = get_integer(config, "workers"), get_integer(config, "micro_batch")
+    micro_batch = get_integer(config, "micro_batch")
+    assigned = _assign_step(config)
+    if isinstance(_load_policy(config), Split):
+        micro_batch = min(own[0] for own in assigned if own)
     kind, _, digits = mode.partition(":")
     ghost = int(digits) if kind == "ghost" and digits.isdigit() else 0
-    size = micro_batch * workers if kind == "sync" else min(micro_batch, ghost or micro_batch)
+    size = min(micro_batch, ghost or micro_batch)
+    if kind == "sync":
+        size = sum(own[0] for own in assigned if own)
     value = f"{mode}, {layers} layers, {size} samples at a time"
     if size == 1:
         yield Check(
@@ -268,13 +306,12 @@ def norm_checks(config: Config) -> Iterator[Check]:
             rule="The last ghost batch is smaller and noisier than the others",
             fix=fix,
         )
-    global_batch = _load_policy(config).global_batch(get_integer(config, "local_batch"), workers)
-    assigned = [sum(map(len, own)) for own in shares(global_batch, micro_batch, workers)]
-    if kind == "worker" and len(set(assigned)) > 1:
+    totals = list(map(sum, assigned))
+    if kind == "worker" and len(set(totals)) > 1:
         yield Check(
             name="unequal shares",
             level="warn",
-            value=f"{min(assigned)} to {max(assigned)} samples per worker",
+            value=f"{min(totals)} to {max(totals)} samples per worker",
             rule="Workers with fewer samples have noisier BatchNorm statistics",
             fix='Use batch_norm="ghost:N" with N dividing the micro-batch, or "sync"',
         )
@@ -298,6 +335,7 @@ def scaling_checks(config: Config) -> Iterator[Check]:
             fix=f"Use scaling={fitting}, or another optimizer",
         )
     reference = get_section(config, "scaling").get("reference_batch")
+    is_held = isinstance(policy, Constant | Split)
     if rule.name != "unscaled":
         if isinstance(reference, int):
             yield ok("reference batch", str(reference))
@@ -309,15 +347,15 @@ def scaling_checks(config: Config) -> Iterator[Check]:
                 rule="The rule needs the global batch at which the learning rate was tuned",
                 fix="Pass reference_batch= to the rule",
             )
-    elif policy.name != "constant":
+    elif not is_held:
         yield Check(
             name="reference batch",
             level="warn",
             value=f"unscaled under batch policy {policy.name}",
             rule="The global batch changes with the fleet size, but the learning rate does not",
-            fix="Use scaling=shoal.scaling.Dynamic(reference_batch=...), or a constant batch",
+            fix="Use scaling=shoal.scaling.Dynamic(reference_batch=...), or --batch-policy split:N",
         )
-    for entry in outlook(config) if policy.name != "constant" else ():
+    for entry in () if is_held else outlook(config):
         if text := check_range(rule, entry.global_batch):
             yield from_message(f"range, {entry.workers} workers", "warn", text)
     for key in ("lr", "lr_target"):
