@@ -22,6 +22,7 @@ layers += [nn.Dropout()] * ("dropout" in features) + [nn.BatchNorm1d(6)] * (
 model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers, nn.Linear(8, 1)))
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
 workers = dist.get_world_size()
+is_first = "best" in features and dist.get_rank() == 0
 fleet = shoal.init(model, optimizer)
 for _ in fleet.epochs(1):
     for index, (x, mask) in enumerate(fleet.batches(loader), 1):
@@ -33,5 +34,5 @@ for _ in fleet.epochs(1):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        if "best" in features and index % 5 == 0 and dist.get_rank() == 0:
+        if is_first and index % 5 == 0:
             torch.save(model.state_dict(), "best.pt")

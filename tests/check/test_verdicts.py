@@ -31,6 +31,7 @@ MEMBERS = {
     "stop-and-resume": {1: "w0 w1", 9: "w2 w3", 13: "w4 w5"},
     "kill-and-replace-rank-0": {1: "w0 w1", 18: "w2 w1"},
     "kill-and-join": {1: "w0 w1", 2: "w1", 10: "w1 w2"},
+    "leave": {1: "w0 w1", 3: "w0"},
     "resize": {1: "w0 w1", 4: "w0", 12: "w2", 15: "w2 w3"},
     "resize-without-skipping": {1: "w0 w1", 4: "w0", 12: "w2", 15: "w2 w3"},
 }
@@ -409,3 +410,13 @@ def test_a_registered_temporary_is_only_noted(script, kind):
         "SAME",
         True,
     )
+
+
+def test_sizes_are_compared_although_the_workers_wait_for_rank_0(script, monkeypatch):
+    def edit(row, first, scenario):
+        row["loss"] *= 2 / row["workers"]
+
+    monkeypatch.setitem(MEMBERS, "kill-and-join", {1: "w0 w1", 10: "w2 w1"})
+    script.edit = edit
+    code, (difference, _) = check_held(script, "constant")
+    assert (code, difference) == (1, "DIFFERENT (leave, step 3): the loss is 2 instead of 1")

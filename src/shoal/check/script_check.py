@@ -388,15 +388,8 @@ class _ScriptCheck:
     def _survives_join(self, middle: int) -> bool:
         last = self.report.steps
         size = self._config.replica_size
-        kill = min(2, middle)
-        if self._held_policy:
-            # In an accumulation, a rank's running count would be lost under any policy.
-            updates = (
-                row["step"] for row in self._reference.steps if not row.get("is_accumulated")
-            )
-            kill = max(kill, min(min(updates, default=0) + 1, last // 2))
         instructions = {
-            "kill_step": kill,
+            "kill_step": self._choose_shrink_step(middle),
             "join_step": middle,
             "finish_step": last,
             "survivor": f"w{size}",  # the other holder of w0's shard
@@ -416,7 +409,30 @@ class _ScriptCheck:
         if not comparison.list_restarts(joined.steps):
             text = f"No worker joined within {last} steps, so joins are not checked. Raise --steps."
             self._warn(Hazard("note", text))
-        return True
+        has_compared_sizes = any(
+            row["workers"] == 1 for row in (*self._reference.steps, *joined.steps)
+        )
+        return has_compared_sizes or self._survives_leave(self._choose_shrink_step(middle) - 1)
+
+    def _choose_shrink_step(self, middle: int) -> int:
+        if not self._held_policy:
+            return min(2, middle)
+        # In an accumulation, a rank's running count would be lost under any policy.
+        updates = (row["step"] for row in self._reference.steps if not row.get("is_accumulated"))
+        return min(min(updates, default=1) + 1, max(2, self.report.steps // 2))
+
+    def _survives_leave(self, step: int) -> bool:
+        """Let rank 0 train alone. If the script has read its rank, no worker does so after rank 0's kill."""
+        if not (self._imposes_batch or self._held_policy):
+            return True
+        left = self._launch("leave", 2, [None], leave_step=step, finish_step=self.report.steps)
+        if left.is_refused and not self._held_policy:
+            self._keep_own_batch()
+            return True
+        error = left.find_error()
+        if error and not left.is_refused:
+            error = replace(error, cause=causes.explain_resize_error(is_adapted=self._is_adapted))
+        return self._agrees(self._reference, left, error)
 
     def _check_resize(self, plan: CheckPlan) -> None:
         report, setup = self.report, self._setup

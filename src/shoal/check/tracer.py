@@ -298,6 +298,9 @@ class FleetTracer:
                     data.dataset, data.num_workers, data.worker_init_fn
                 ):
                     self._trace.write("own_randomness")
+        leave = None if self._instructions.is_resize else self._instructions.leave_step
+        if leave is not None and number >= leave and self._fleet.rank >= self._replica_size:
+            session.world.request_leave()
         finish = self._instructions.finish_step
         if finish is not None and number >= finish:
             self._trace.write("cut_short")

@@ -4,6 +4,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.data import DistributedSampler
 
 import shoal
 from shoal.fleet.default_group import registration
@@ -22,8 +23,14 @@ def get_world_size():
     return dist.get_world_size()
 
 
-def train(*, in_step=None, after_step=None, after_epoch=None, factor=1, policy="split:4"):
-    get_world_size(), dist.get_rank()
+def read_both():
+    return get_world_size(), dist.get_rank()
+
+
+def train(
+    *, in_step=None, after_step=None, after_epoch=None, factor=1, policy="split:4", set_up=read_both
+):
+    set_up()
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with shoal.init(model, optimizer, batch_policy=policy) as fleet:
@@ -69,6 +76,7 @@ def gather_and_find_own():
     [
         {},
         {"factor": 3},
+        {"policy": "proportional", "set_up": lambda: DistributedSampler(range(8))},
         {"in_step": average, "after_step": average, "after_epoch": average},
         {"after_epoch": add(3.0, 0.5)},
         {"after_epoch": add_then_count},

@@ -67,6 +67,11 @@ class StoredValueCheck:
         self._readers: dict[str, set[CodeType]] = {"rank": set(), "world size": set()}
         self._calls: dict[str, _Call] = {}
 
+    @property
+    def is_watching(self) -> bool:
+        """Whether a stored value is outdated, and has had no warning."""
+        return bool(self._outdated)
+
     def follow(self, what: str, stored: StoredValue) -> None:
         """Call this whenever the workers may have changed."""
         if stored.lines and stored.value != stored.now and what not in self._reported:
