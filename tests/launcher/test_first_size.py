@@ -87,8 +87,7 @@ def list_events(directory, kind):
 
 
 def list_warnings(log):
-    """Leave out those about a stored rank or size, which the script has."""
-    return re.findall(r"(?i)^(?!.* is now ).*warning.*$", log, re.MULTILINE)
+    return re.findall(r"(?i)^.*warning.*$", log, re.MULTILINE)
 
 
 @pytest.fixture(scope="module")
