@@ -16,7 +16,9 @@ _INDIRECT_ACTIONS = ("calls", "reads", "synchronizes", "runs")
 
 def find_lasting_repeat(repeats: Sequence[Row]) -> Row | None:
     """Return an action of a repeated loop body that is a difference in itself, such as an extra write."""
-    return next((row for row in repeats if not row["action"].startswith(_INDIRECT_ACTIONS)), None)
+    lasting = (row for row in repeats if not row["action"].startswith(_INDIRECT_ACTIONS))
+    # A lost change can reach the weights, so it precedes a file.
+    return min(lasting, key=lambda row: row["action"].startswith("writes"), default=None)
 
 
 def list_batch_effects(steps: Sequence[Row]) -> list[str]:

@@ -178,7 +178,8 @@ def _compare_state(
 def _compare_variables(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
     """Yield the variables that keep a wrong value: the script does not set them in each step or epoch."""
     for name, text in _list_unequal_variables(expected, row):
-        if not _may_be_set_again(row, name):
+        is_only_saved = any(each["variables"][name].get("wraps_state") for each in (expected, row))
+        if not (is_only_saved or _may_be_set_again(row, name)):
             yield f"{VARIABLE} {name}", f"before the step, rank {row['rank']}'s variable {text}"
 
 

@@ -207,6 +207,7 @@ def sketch_variables(variables: ScriptVariables | None, also: Mapping[str, str])
             "entries": sketch_value(variable.value, variables.is_covered),
             "holder": variable.holder,
             "is_in_epoch": variable.is_in_epoch,
+            "wraps_state": variable.wraps_state,
         }
         for name, variable in variables.list_state(also).items()
     }

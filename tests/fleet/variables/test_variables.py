@@ -258,6 +258,22 @@ def test_each_rank_resumes_with_its_own_small_variables(tmp_path):
     assert [best for best, _ in resumed] == [0.9, 0.0]
 
 
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_dict_that_only_wraps_the_weights_gets_no_line_to_register_it(is_copy, tmp_path, caplog):
+    model, optimizer, fleet = start(run_dir=tmp_path)
+    optimizer.param_groups[0]["momentum"] = 0.9
+    checkpoint = None
+
+    def save():
+        nonlocal checkpoint
+        checkpoint = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": 1}
+        checkpoint = copy.deepcopy(checkpoint) if is_copy else checkpoint
+
+    run_steps(fleet, model, save)
+    assert reported(caplog) == ["checkpoint"]
+    assert ("fleet.register(" in caplog.text, "ignore_state" in caplog.text) == (is_copy, True)
+
+
 def test_a_global_that_a_function_changes_is_reported(tmp_path, caplog, monkeypatch):
     monkeypatch.setitem(globals(), "best_score", math.inf)
     model, _, fleet = start(run_dir=tmp_path)

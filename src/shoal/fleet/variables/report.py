@@ -57,6 +57,10 @@ ZIPPED = Finding(
     advice="The iterator that zip() pairs with the batches starts again after a join or resume. Put both "
     "into one data set.",
 )
+WRAPS_STATE = (
+    "Its tensors belong to the run's state already, as in a checkpoint that is about to be saved. If the "
+    "script reads a number from it later, keep that number in a registered part instead."
+)
 
 
 def describe(

@@ -13,7 +13,7 @@ import functools
 import gc
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePath
 from types import ModuleType
 from typing import Any
@@ -33,6 +33,7 @@ from shoal.fleet.variables.objects import (
     layout_of,
     list_bases,
     name_class,
+    select_items,
 )
 from shoal.fleet.variables.search import Baseline, Change, Record, Root
 
@@ -40,6 +41,7 @@ EPOCH_PREFIX = "epoch "
 LOOP_PREFIX = "loop "
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
 _SETUP_SECONDS = 3600.0
+_NESTED_CONTAINERS = 5
 _CACHED_FUNCTION = type(functools.cache(len))
 _HOLDER_DEPTH = 4
 
@@ -216,6 +218,13 @@ class ChangeTracker:
     def is_covered(self, value: Any) -> bool:
         return type(value) is not Scope and self._coverage.holds(value)
 
+    def wraps_state(self, change: Change) -> bool:
+        """Whether a location was assigned a container whose tensors are all the run's own, not copies."""
+        if change.field is None or layout_of(change.value).container is None:
+            return False
+        tensors = list(_list_tensors(change.value))
+        return bool(tensors) and all(map(self.is_covered, tensors))
+
     def is_in_registered(self, record: Record) -> bool:
         """Whether a record belongs to a registered object whose ``state_dict`` may omit it."""
         return self._coverage.find_saver(record) is not None
@@ -273,6 +282,15 @@ def _list_referents(holder: object) -> list[Any]:
     kind = type(holder)
     is_closed = issubclass(kind, ModuleType) or name_class(kind)[0].startswith("shoal.")
     return [] if is_closed else gc.get_referents(holder)
+
+
+def _list_tensors(value: Any, depth: int = _NESTED_CONTAINERS) -> Iterator[Any]:
+    layout = layout_of(value)
+    if layout.kind is Kind.TENSOR:
+        yield value
+    elif layout.container is not None and depth:
+        for _, item in select_items(value):
+            yield from _list_tensors(item, depth - 1)
 
 
 def _identify(scope: Scope) -> object:

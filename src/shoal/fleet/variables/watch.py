@@ -58,11 +58,13 @@ class Variable:
         value: ``MISSING`` if the holder has no such attribute or item.
         holder: the name of the object that has it as an attribute or item, or else "".
         is_in_epoch: whether the script sets it again for each epoch.
+        wraps_state: whether its tensors are the run's own, as in a checkpoint that is about to be saved.
     """
 
     value: Any
     holder: str
     is_in_epoch: bool
+    wraps_state: bool = False
 
 
 class ScriptVariables:
@@ -249,6 +251,8 @@ class ScriptVariables:
                 or tracker.is_in_registered(change.record),
                 is_per_rank=tracker.is_in_rank_part(change.record),
             )
+            if tracker.wraps_state(change):
+                finding = replace(finding, line="", advice=report.WRAPS_STATE)
             is_harmless = tracker.is_timer(change) or tracker.is_epoch_number(change)
             is_unchecked = is_late and finding.name not in self._noted
             if not is_harmless and (is_unchecked or self._has_lost_total(baseline, change)):
@@ -343,7 +347,12 @@ class ScriptVariables:
                 continue
             has_holder = change.field is not None and change.record.scope is None
             holder = change.record.name if has_holder else ""
-            state[change.name] = Variable(change.value, holder, baseline is tracker.epoch_baseline)
+            state[change.name] = Variable(
+                change.value,
+                holder,
+                baseline is tracker.epoch_baseline,
+                tracker.wraps_state(change),
+            )
         return state
 
     def _read_wanted(
