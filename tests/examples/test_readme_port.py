@@ -41,14 +41,15 @@ def ported_script(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("option", "result"),
     [
+        ("--batch-policy split:96", "global batch 96 and learning rate 0.1"),
         ("--scaling auto", "global batch 64 and learning rate 0.06667"),
-        ("--global-batch 96", "global batch 96 and learning rate 0.1"),
     ],
-    ids=["scaled", "held"],
+    ids=["split", "scaled"],
 )
 def test_the_port_survives_a_kill_and_a_resize_without_a_warning(option, result, tmp_path):
-    assert f"`{option}`" in read("README.md")
-    arguments = shlex.split(shlex.join(read_arguments("run")).replace("--scaling auto", option))
+    printed = shlex.join(read_arguments("run"))
+    assert "--batch-policy split:96" in printed
+    arguments = shlex.split(printed.replace("--batch-policy split:96", option))
     run_dir = tmp_path / "runs/ported"
     log = tmp_path / "output"
 
