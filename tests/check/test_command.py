@@ -256,13 +256,10 @@ def test_what_breaks_at_another_size_is_found(project, fault, words):
 @pytest.mark.release_check
 def test_a_mean_and_a_gather_over_a_stored_size_are_both_found(project):
     code, report = check(project, "--global-batch", "4", RESIZED_SCRIPT, "stored_size")
-    (mean,) = report["differences"]
-    assert (code, mean["scenario"]) == (1, "kill and join")
+    mean, gather = report["differences"]
+    assert (code, mean["scenario"], gather["scenario"]) == (1, "kill and join", "resize")
     assert "running statistics only after a resize" in mean["cause"]
-    # Under a held batch every set-up sees two workers, so the gather always has room.
-    assert f"the code around all_gather at {find_line('all_gather')}" in str(
-        report["resize_warnings"]
-    )
+    assert f"a growth to two: {find_line('all_gather')}: the gather has room" in gather["detail"]
 
 
 @pytest.mark.release_check

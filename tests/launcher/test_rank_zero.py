@@ -95,6 +95,19 @@ def test_the_wait_ends_if_no_replacement_starts():
     assert not run.waits and len(run.notes) == 1
 
 
+def test_the_wait_ends_if_the_replacement_is_slower_than_the_patience():
+    run = Run()
+    run.lose("w0", is_replaced=True)
+    replacement = run.registry.add()
+    run.routes.on_setup_position(replacement.name)
+    run.keeper.update(run.registry.patience_seconds - 1)
+    assert run.waits
+    run.keeper.update(run.registry.patience_seconds + 1)
+    assert not run.waits and "--patience" in run.notes[0]
+    run.train(replacement)
+    assert run.waits
+
+
 def test_another_machine_restarts_its_worker_unless_that_is_the_last():
     run = Run(("", "a", "a"))
     run.lose("w0")

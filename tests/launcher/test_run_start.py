@@ -36,11 +36,11 @@ def resume(events, *, has_checkpoint=True, replica_size=1, **overrides):
     ("described", "options", "size"),
     [
         (describe("split", 12), {}, 3),
-        (describe("constant", 12), {}, 3),
+        (describe("constant", 12), {}, 4),
         (describe(), {}, 4),
         (describe("capped", 12), {}, 4),
         (describe(), {"has_checkpoint": False}, 3),
-        (describe(), {"global_batch": 12}, 3),
+        (describe(), {"global_batch": 12}, 4),
         (describe(), {"batch_policy": "split:12"}, 3),
         (describe("split", 12), {"global_batch": 12}, 3),
         (describe("split", 12), {"global_batch": 24}, 4),
@@ -56,10 +56,10 @@ def test_the_size_of_a_resume_on_four_workers(described, options, size):
 
 def test_another_held_batch_keeps_the_size_that_it_began_with():
     events = launch_first(describe("split", 12))
-    start, _ = resume(events, global_batch=24)
-    events.append({"kind": "start_size", **start.note_description(describe("constant", 24), 6, ())})
-    assert start.note_description(describe("constant", 24), 6, ()) is None
-    assert resume(events, global_batch=24)[0].choose_size("w9", 2, 0) == 6
+    start, _ = resume(events, batch_policy="split:24")
+    events.append({"kind": "start_size", **start.note_description(describe("split", 24), 6, ())})
+    assert start.note_description(describe("split", 24), 6, ()) is None
+    assert resume(events, batch_policy="split:24")[0].choose_size("w9", 2, 0) == 6
 
 
 def test_several_workers_do_not_all_resume_as_rank_zero():

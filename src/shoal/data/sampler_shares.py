@@ -88,6 +88,11 @@ def follow_workers(read_position: Callable[[], Position], find_position: FindPos
     return undo
 
 
+def has_followers() -> bool:
+    """Whether the script has a sampler, other than the training data's, that follows the workers."""
+    return bool(_followers)
+
+
 def _add_follower(sampler: Any, find_position: FindPosition) -> None:
     key = id(sampler)
     reference = weakref.ref(sampler, lambda _, pop=_followers.pop: pop(key, None))

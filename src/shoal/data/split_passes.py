@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +20,8 @@ from shoal.data.loaders import copy_sampler, count_ranks
 from shoal.data.passes import PassReader, Task, draw_seeded
 from shoal.data.randomness import sample_seed
 from shoal.data.shares import split_passes
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -75,6 +78,13 @@ class SplitPassReader(PassReader):
             if not number:
                 self.order_checksum = checksum(indices)
             own = share.scale(len(indices))
+            if len(own) * share.total != (share.stop - share.start) * len(indices):
+                _log.warning(
+                    "The workers cannot split %d samples of a registered loader in the proportions of the "
+                    "training batch, so some count more than others. Give that loader drop_last=True, and "
+                    "a batch size that is a multiple of the training loader's.",
+                    len(indices),
+                )
             yield Task(seed, number, indices[own.start : own.stop], first + own.start)
             first += len(indices)
 

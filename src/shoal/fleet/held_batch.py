@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support import file_events
+from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.default_group.peers import FleetPeers
 from shoal.fleet.optim.scheduler_roles import has_scheduler_members
 from shoal.fleet.script.caller import find_caller, find_script_line, list_frames
@@ -198,16 +199,15 @@ class HeldBatchCheck:
         )
 
     def _advise(self, global_batch: int) -> str:
-        assert self._session.epochs.source is not None
-        settings = self._session.epochs.source.reader.settings
-        if settings.is_prebatched and not getattr(settings.sampler, "can_be_split", False):
+        source = self._session.epochs.source
+        assert source is not None
+        is_launched = "SHOAL_CONTROL" in os.environ
+        option = name_hold_option(self._session, source, global_batch, is_launched=is_launched)
+        if "split:" not in option:
             return (
                 "split:N cannot divide this loader's batches, so keep a worker for each of them, as in "
                 "--workers 4:4."
             )
-        option = f'batch_policy="split:{global_batch}"'
-        if "SHOAL_CONTROL" in os.environ:
-            option = f"--batch-policy split:{global_batch}"
         return f"Hold the batch with {option} instead, which gives each worker one larger batch."
 
     def _precedes_uneven_pass(self) -> bool:

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, RandomSampler
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import Ended, ThreadScript, ThreadWorld, run_workers
 from tests.printed import list_warnings
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
@@ -186,6 +186,21 @@ def test_a_second_loader_and_augmentation_follow(script, is_divided, caplog):
     assert list_warnings(caplog) == []
 
 
+def test_a_second_batch_that_cannot_follow_exactly_gets_a_warning(caplog):
+    def worker(world):
+        model, optimizer = make_model()
+        second = DataLoader(X, 3, drop_last=True)
+        with shoal.init(model, optimizer, world=world, batch_policy="split:8") as fleet:
+            fleet.register("second", second)
+            for x, y in zip(fleet.steps(X, local_batch=2, max_steps=1), second, strict=False):
+                fleet.backward(model(x).mean() + model(y).mean())
+                fleet.step()
+
+    run_workers(3, worker)
+    (warning,) = set(list_warnings(caplog))
+    assert "cannot split 12 samples of a registered loader" in warning
+
+
 def test_a_second_loader_has_ddps_samples():
     data = torch.arange(24)
 
@@ -240,6 +255,26 @@ def test_a_leave_waits_for_the_update_of_an_accumulation(exchange, caplog):
     assert list_warnings(caplog) == []
 
 
+@pytest.mark.parametrize("is_stop", [False, True])
+def test_a_stop_and_an_overdue_leave_do_not_wait(is_stop, monkeypatch):
+    if not is_stop:
+        monkeypatch.setattr("shoal.fleet.step.executor._MAX_LEAVE_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr(ThreadWorld, "is_run_stopping", is_stop, raising=False)
+    wants_to_leave = property(lambda world: world._is_leaving)
+    monkeypatch.setattr(ThreadWorld, "wants_to_leave", wants_to_leave, raising=False)
+
+    def worker(world):
+        model, optimizer = make_model()
+        sizes = []
+        with shoal.init(model, optimizer, world=world, batch_policy="split:4") as fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=8):
+                sizes.append(fleet.workers)
+                model(x).mean().backward()
+        return sizes
+
+    assert run_workers(2, worker, ThreadScript(leaves={1: 2}))[0].count(2) <= 3
+
+
 @pytest.mark.parametrize(("batch", "warnings"), [(6, 0), (8, 1)])
 def test_a_world_size_in_the_loss_warns_only_if_the_shares_are_uneven(batch, warnings, caplog):
     def worker(world):
@@ -267,7 +302,10 @@ def test_the_start_says_how_large_a_batch_can_become():
                 fleet.step()
         return [event["text"] for event in world.events if event["kind"] == "note"]
 
-    note = "The global batch stays 12. A worker's batch has 4 samples, and 6 at the minimum of 2 worker(s)."
+    note = (
+        "The global batch stays 12. A worker's batch has 4 samples, and 6 at the minimum of 2 worker(s), "
+        "so the loss must be a mean over the batch."
+    )
     assert run_workers(3, worker) == [[note], [], []]
 
 

@@ -57,6 +57,12 @@ def add_then_count():
     dist.all_reduce(torch.tensor(3))
 
 
+@torch.no_grad()
+def validate_with_a_sampler():
+    sampler = DistributedSampler(range(8))
+    add(len(sampler), 0.5)()
+
+
 def add_and_print():
     add(0.5)()
     (lambda: dist.get_world_size())()
@@ -80,6 +86,7 @@ def gather_and_find_own():
         {"in_step": average, "after_step": average, "after_epoch": average},
         {"after_epoch": add(3.0, 0.5)},
         {"after_epoch": add_then_count},
+        {"after_epoch": validate_with_a_sampler},
         {"in_step": gather_and_find_own},
         {"after_epoch": gather},
         {"in_step": lambda: dist.all_reduce(torch.tensor(0.5), dist.ReduceOp.AVG)},
@@ -97,6 +104,7 @@ def test_a_loop_that_needs_neither_gets_no_warning(loop, caplog):
         ({"in_step": add(3.0)}, "world size", f"all_reduce at {__file__}:"),
         ({"after_step": add(0.5)}, "world size", "all_reduce at"),
         ({"after_epoch": add(0.5)}, "world size", "all_reduce at"),
+        ({"after_epoch": torch.no_grad()(add(3.0, 0.5))}, "world size", "all_reduce at"),
         ({"after_epoch": add_and_print}, "world size", "all_reduce at"),
         ({"policy": "proportional"}, "world size", "a number of steps"),
         ({"in_step": gather}, "rank", "all_gather at"),

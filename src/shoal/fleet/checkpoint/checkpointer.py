@@ -178,8 +178,11 @@ class Checkpointer:
     def is_due(self) -> bool:
         """Whether the interval has passed and the previous write has finished."""
         self._report()
-        is_writing = self._thread is not None and self._thread.is_alive()
-        return not is_writing and time.monotonic() - self._last_write >= self._interval_seconds
+        return not self.is_writing and time.monotonic() - self._last_write >= self._interval_seconds
+
+    @property
+    def is_writing(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
 
     def write(self, snapshot: Callable[[], Mapping[str, Any]], step: int, *, wait: bool) -> None:
         """Take a snapshot now and write it in a thread. With ``wait``, block until that ends.

@@ -28,6 +28,7 @@ class SplitNote:
         text = f"The global batch stays {plan.global_batch}. A worker's batch has {now} samples"
         if fewest < workers:
             text += f", and {largest} at the minimum of {fewest} worker(s)"
+            text += ", so the loss must be a mean over the batch"
             if session.executor.norm.layers and not session.executor.synchronizes_norm:
                 text += ". BatchNorm normalizes over that batch"
         session.recorder.event({"kind": "note", "text": f"{text}."})

@@ -224,7 +224,10 @@ class FleetPeers:
     def _note_collective(self, call: str, payload: bytes) -> None:
         self.on_collective(call)
         if not self.is_local():
-            self.stored_values.note_collective(call, payload, is_in_step=self.is_in_step)
+            is_evaluating = not (self.session.executor.model.training and torch.is_grad_enabled())
+            self.stored_values.note_collective(
+                call, payload, is_in_step=self.is_in_step, is_evaluating=is_evaluating
+            )
             if call.startswith(_COMBINING):
                 self.session.partial_results.note_collective()
 

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from shoal._support.torch_internals import input_metadata_of, saved_factor_of
+from shoal.data.sampler_shares import has_followers
 from shoal.fleet.script.caller import describe_frame, find_script_line, list_frames
 
 _log = logging.getLogger(__name__)
@@ -90,7 +91,9 @@ class StoredValueCheck:
                 frame = frame.f_back
             self._readers[what].add(frame.f_code)
 
-    def note_collective(self, call: str, payload: bytes, *, is_in_step: bool) -> None:
+    def note_collective(
+        self, call: str, payload: bytes, *, is_in_step: bool, is_evaluating: bool
+    ) -> None:
         if not self._outdated:
             return
         summed = _SUM.fullmatch(call)
@@ -101,6 +104,8 @@ class StoredValueCheck:
         noted = self._calls.setdefault(describe_frame(frame), new)
         noted.callers.update(each.f_code for each, _ in traceback.walk_stack(sys._getframe()))
         noted.is_in_step |= is_in_step
+        # Without such a sampler, the script may have divided its validation set by the stored size.
+        noted.has_count &= has_followers() or not is_evaluating
         noted.has_count &= summed is not None and _has_count(payload, summed[1])
 
     def check_calls(self) -> None:

@@ -139,11 +139,10 @@ class EpochLength:
         )
 
     def _find_changed_length(self, step: _OpenStep) -> int | None:
-        """Return the epoch's batches, if the loader was made for the starting size and has another number."""
+        """Return the epoch's batches, if the loader's own length may be another."""
         ranks, batching = step.source.reader.settings.sampler_ranks, step.source.batching
         if batching.is_split:  # The length is the same at every size.
-            fits_loader = batching.pass_samples == ranks * batching.micro_batch
-            return None if fits_loader else self._predict(step, is_limited=False)
+            return self._predict(step, is_limited=False)
         if ranks != self._start_workers():
             return None
         count = self._predict(step, is_limited=False)
@@ -155,8 +154,8 @@ class EpochLength:
     def _warn_about_reads(self, step: _OpenStep) -> None:
         count = self._predict(step, is_limited=True)
         stale = {line: read for line, read in self._own_reads.items() if read.batches != count}
-        if (reads := self._list_loader_reads(step)) and self._find_changed_length(step):
-            stale |= reads
+        if (reads := self._list_loader_reads(step)) and (length := self._find_changed_length(step)):
+            stale |= {line: read for line, read in reads.items() if read.batches != length}
         stale = {line: read for line, read in stale.items() if not self._plans_schedule(read)}
         if not stale:
             return

@@ -184,12 +184,18 @@ class LoaderState:
         return {
             "position": dict(vars(self._position)),
             "is_held": self._iterator() is not None if self._was_held is None else self._was_held,
+            "is_split": self._is_split,
             "numbers": changed,
             "generators": self._reader.read_generators(),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         position = _Position(**state_dict["position"])
+        if state_dict.get("is_split", False) != self._is_split and position.batches:
+            self._warn(
+                "begins its pass again, because its position was saved under another batch policy."
+            )
+            position = _Position(position.passes, position.seed, epoch=position.epoch)
         if position != self._position:
             self._batches = None
         self._position = position

@@ -28,5 +28,8 @@ class ShrinkCheckpoint:
         step = session.progress.step
         # The writers of a sharded checkpoint agree on it in a step.
         is_writer = session.member.is_writer and session.has_equal_replicas
-        if checkpoints is not None and is_writer and step and not checkpoints.has_step(step):
+        if checkpoints is None or not (is_writer and step):
+            return
+        # The peers would wait for the rest of a write in progress, which holds a recent step anyway.
+        if not (checkpoints.is_writing or checkpoints.has_step(step)):
             session.saver.write_checkpoint(wait=False)

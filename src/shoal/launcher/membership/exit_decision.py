@@ -324,7 +324,8 @@ def _require_more_workers(worker: WorkerExit, run: RunFacts) -> Response:
         return Response(action, message=note, due_at=worker.now, minimum=needed)
     remedies = (
         f"Resume with more workers and a higher minimum, as with --workers {run.first_workers}:"
-        f"{run.first_workers}. Or resume with --global-batch {run.split_batch}, under which fewer "
+        f"{run.first_workers}. A loop with one loader and one backward pass per batch can instead "
+        f"resume with --global-batch {run.split_batch}, under which fewer "
         "workers make more passes and need no more memory."
     )
     return Response(Action.STOP, RESUMABLE, f"{cause} {remedies}")

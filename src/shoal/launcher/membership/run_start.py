@@ -1,8 +1,9 @@
 """Keep what a run's first launch has fixed, for the workers that start without a peer.
 
 A script derives its schedule, its rate or its batch from the world size of its set-up. So all workers that
-start afresh see the run's first size if the steps are still those of that size: the run holds its global
-batch, or it begins again at step 0. Otherwise they see the number that the run wants.
+start afresh see the run's first size if the steps are still those of that size: the run splits its global
+batch, or it begins again at step 0. Otherwise they see the number that the run wants. So does a run under a
+constant batch, as in the releases that had no other, unless it began by splitting that batch.
 
 The ``start_size`` and ``describe`` events store all of it. A run that has trained under a release that wrote
 no ``start_size`` never gets one, since its first size is unknown.
@@ -67,6 +68,11 @@ class RunStart:
         return samples if name in _HOLDING_POLICIES else None
 
     @property
+    def _keeps_size(self) -> bool:
+        start = self._starts.get(self.held_batch, {}) if self.held_batch else {}
+        return self.is_split or start.get("is_split", False)
+
+    @property
     def is_split(self) -> bool:
         return self._find_policy()[0] == "split"
 
@@ -99,11 +105,11 @@ class RunStart:
                 self._starts[None] = row = {"kind": "start_size", "workers": previous or wanted}
                 self._registry.events.put(worker, row)
             return self._starts[None]["workers"]
-        start = self._starts.get(self.held_batch) if self.held_batch else None
+        start = self._starts.get(self.held_batch) if self._keeps_size else None
         if start is None and self._starts and not self._has_checkpoint():
             start = next(iter(self._starts.values()))
         if start is None:
-            return previous if previous and self.held_batch else wanted
+            return previous if previous and self._keeps_size else wanted
         size = start["workers"]
         # At a size of 1, every worker would run its set-up as rank 0.
         if size % self._registry.replica_size or (size == 1 < wanted and not previous):
@@ -124,10 +130,15 @@ class RunStart:
         """
         self._take_description(described)
         batch = self.held_batch or described.get("global_batch")
-        is_new = batch not in self._starts and (self.held_batch or not self._starts)
+        is_new = batch not in self._starts and (self.is_split or not self._starts)
         if not (is_new and size and batch) or self._is_first_size_unknown or self._overrides.adapt:
             return None
-        start = {"workers": size, "global_batch": batch, "results": _select_stored(results)}
+        start = {
+            "workers": size,
+            "global_batch": batch,
+            "is_split": self.is_split,
+            "results": _select_stored(results),
+        }
         self._starts[batch] = start
         return start
 

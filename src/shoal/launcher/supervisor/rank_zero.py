@@ -5,7 +5,7 @@ is gone, the others take no step until a new one has joined. If no replacement i
 and starts again as rank 0. It hands over its state as in any leave, or writes a checkpoint if it is the last.
 
 The others continue without such a worker if rank 0's script has ended, if its replacement fails, or if none
-starts. They never wait inside an evaluation or a collective between steps, which admits no joiner.
+joins in time. They never wait inside an evaluation or a collective between steps, which admits no joiner.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class RankZeroKeeper:
         self._note = note
         self._first_holder: WorkerRecord | None = None
         self._idle_since: float | None = None
+        self._missing_since: float | None = None
         self._has_restarted = False  # since a rank 0 has last made progress
 
     def update(self, now: float, *, has_device_set_aside: bool = False) -> None:
@@ -43,6 +44,7 @@ class RankZeroKeeper:
         self._first_holder = self._first_holder or holder
         is_needed = any(m.row.get("needs_rank_zero") for m in registry.alive())
         is_needed &= registry.groups is None  # Every group has a rank 0 of its own.
+        self._limit_wait(holder, now)
         if state.is_ending or state.is_handing_over or not is_needed:
             self._idle_since = None
         elif holder is not None and holder.fleet > state.fleet:
@@ -57,6 +59,16 @@ class RankZeroKeeper:
             registry.set_awaits_rank_zero(False)  # Its replacement would end in the same way.
         else:
             self._restore(holder, now, has_device_set_aside=has_device_set_aside)
+
+    def _limit_wait(self, holder: WorkerRecord | None, now: float) -> None:
+        """A set-up has no time limit, but the others need not wait for all of it."""
+        is_present = holder is not None and holder.active and holder.is_training
+        if is_present or not self._registry.state.awaits_rank_zero:
+            self._missing_since = None
+        elif self._missing_since is None:
+            self._missing_since = now
+        elif now - self._missing_since > (patience := self._registry.patience_seconds):
+            self._stop_waiting(f"Its replacement has not joined within --patience {patience:g}.")
 
     def _restore(
         self, lost: WorkerRecord | None, now: float, *, has_device_set_aside: bool
