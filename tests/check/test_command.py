@@ -121,7 +121,7 @@ def test_state_that_nothing_carries_is_named_wherever_it_is(project):
     names = [found["name"].removeprefix("variable ") for found in report["differences"]]
     average = ["average.module.bias", "average.module.weight", "average.pairs"]
     assert sorted(names) == [*average, "count.calls", "counters.updates", "scores['best']"]
-    assert report["scenarios"][-2:] == ["kill and join", "resize"]
+    assert report["scenarios"][-3:] == ["kill and join", "leave", "resize"]
 
 
 @pytest.mark.release_check

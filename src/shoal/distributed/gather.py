@@ -10,12 +10,18 @@ from shoal.distributed.base import Membership, World
 
 
 def all_gather_bytes(
-    world: World, membership: Membership, mine: Sequence[bytes], device: torch.device
+    world: World,
+    membership: Membership,
+    mine: Sequence[bytes],
+    device: torch.device,
+    *,
+    defers_flags: bool = False,
 ) -> tuple[list[bytes], torch.Tensor]:
     """Gather one payload from each rank.
 
     Args:
         mine: The payload of each rank in ``membership.ranks``.
+        defers_flags: Keep this worker's leave, and any other planned change, out of this exchange.
 
     Returns:
         The payloads in rank order, and the world's summed flags for ``world.finish_step``.
@@ -25,7 +31,7 @@ def all_gather_bytes(
     """
     workers, slots = membership.workers, world.flag_slots
     flags = torch.zeros(slots)
-    if slots:
+    if slots and not defers_flags:
         world.write_flags(flags)
     lengths = torch.zeros(workers + slots, dtype=torch.float64)
     for rank, payload in zip(membership.ranks, mine, strict=True):

@@ -329,3 +329,34 @@ def test_what_cannot_be_split_is_refused_before_the_first_step(data, options, me
 def test_a_sync_rule_is_refused():
     with pytest.raises(shoal.UsageError, match="split:N with a sync rule"):
         shoal.init(*make_model(), batch_policy="split:8", sync=shoal.sync.LocalSGD())
+
+
+@pytest.mark.parametrize("event", ["leaves", "kills"])
+def test_a_validation_keeps_its_workers_or_says_that_it_lost_one(event, caplog):
+    """Exchanges 0 and 1 are steps, and the validation's barriers follow."""
+
+    def worker(world):
+        model, optimizer = make_model()
+        counts = []
+        with shoal.init(model, optimizer, world=world, batch_policy="split:4") as fleet:
+            fleet.ignore_state("counts")
+            for _ in fleet.epochs(2):
+                for x in fleet.batches(X[:8], local_batch=2):
+                    fleet.backward(model(x).mean())
+                    fleet.step()
+                count = torch.zeros(())
+                for _ in DistributedSampler(range(8)):
+                    dist.barrier()
+                    count += 1
+                dist.all_reduce(count)
+                counts.append((count.item(), fleet.workers))
+        return counts
+
+    counts = run_workers(2, worker, ThreadScript(**{event: {1: 3}}))[0]
+    if event == "leaves":
+        assert counts == [(8, 2), (8, 1)] and list_warnings(caplog) == []
+    else:
+        (warning,) = list_warnings(caplog)
+        assert (
+            counts == [(4, 1), (8, 1)] and "Only 1 of 2 workers took part in all_reduce" in warning
+        )

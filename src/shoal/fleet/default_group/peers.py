@@ -230,6 +230,13 @@ class FleetPeers:
             )
             if call.startswith(_COMBINING):
                 self.session.partial_results.note_collective()
+                self._warn_if_shares_are_missing(call)
+
+    def _warn_if_shares_are_missing(self, call: str) -> None:
+        """A worker may have gone in an earlier call of a validation, such as a barrier."""
+        present, expected = self.position()[1], self.session.steps.sampler_workers
+        if present < expected and not (self.is_in_step or self.session.member.has_left):
+            warn_about_missing(call, present, expected, log=report_between_steps)
 
     @contextmanager
     def requiring_all(self) -> Generator[None]:

@@ -187,9 +187,14 @@ def _get_backend(default: ElasticDefaultGroup, group: Any = None) -> str:
 
 def _find_sampler_position(group: ElasticDefaultGroup, sampler: Any) -> Position | None:
     peers = group.peers()
-    if isinstance(peers, FleetPeers) and _may_be_for_training(peers.session, sampler):
+    if not isinstance(peers, FleetPeers):
+        return peers.position()
+    if _may_be_for_training(peers.session, sampler):
         return None
-    return peers.position()
+    rank, size = peers.position()
+    if not peers.session.steps.are_local:
+        peers.session.steps.sampler_workers = size
+    return rank, size
 
 
 def _may_be_for_training(session: WorkerSession, sampler: Any) -> bool:

@@ -29,6 +29,7 @@ class StepTracker:
         in_step: the user's loop holds a step, from its first batch until it asks for the next step.
         is_alone_in_failed_step: the rest of this loop body will be undone, and peers may not be running it.
         evaluations: evaluations since the last step.
+        sampler_workers: those among which the script has split a sampler since the last step began, or 0.
         on_ranks_used: called before the script runs a step, or code between epochs, with the current ranks.
         on_backward: called with a loss before its backward pass.
         on_body_end: called when the script has finished a step's loop body.
@@ -57,6 +58,7 @@ class StepTracker:
         self.in_step = False
         self.is_alone_in_failed_step = False
         self.evaluations = 0
+        self.sampler_workers = 0
         self.on_commit: Final[Callbacks[[CommittedStep]]] = Callbacks()
         self.on_ranks_used: Final[Callbacks[[]]] = Callbacks()
         self.on_backward: Final[Callbacks[[Tensor]]] = Callbacks()
@@ -65,6 +67,7 @@ class StepTracker:
     def open(self, plan: StepPlan, upcoming: Callable[[int], Iterable[Span]]) -> None:
         self.plan = plan
         self.upcoming = upcoming
+        self.sampler_workers = 0
         self._length.follow_step(plan)
         self._recall_first_batch()
         self._executor.begin(plan)
