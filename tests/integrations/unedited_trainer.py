@@ -73,8 +73,11 @@ class Kill(TrainerCallback):
             state.log_history[-1]["is_from_rank_zero"] = True
 
     def on_step_begin(self, args, state, control, **_):
-        is_due = os.path.exists("kill") and state.global_step == int(Path("kill").read_text())
-        if is_due and args.process_index == 0:
+        if args.process_index or not os.path.exists(
+            "kill"
+        ):  # Only rank 0 may read what it removes.
+            return
+        if state.global_step == int(Path("kill").read_text()):
             os.remove("kill")
             os.kill(os.getpid(), signal.SIGKILL)
 

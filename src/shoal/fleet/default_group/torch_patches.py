@@ -192,8 +192,7 @@ def _find_sampler_position(group: ElasticDefaultGroup, sampler: Any) -> Position
     if _may_be_for_training(peers.session, sampler):
         return None
     rank, size = peers.position()
-    if not peers.session.steps.are_local:
-        peers.session.steps.sampler_workers = size
+    peers.session.steps.record_sampler(size)
     return rank, size
 
 

@@ -128,6 +128,11 @@ class StepTracker:
         """Give a failed step back to the user's loop, because it cannot be retried in place."""
         self.in_step = True
 
+    def record_sampler(self, workers: int) -> None:
+        """Note that the script has split a sampler among that many workers."""
+        if not self.are_local:
+            self.sampler_workers = workers
+
     def record_evaluation(self) -> None:
         """Count a collective call of the script, unless it is part of a step."""
         if not self.in_step:
