@@ -153,3 +153,33 @@ def test_a_lack_of_memory_after_a_shrink_stops_with_a_remedy_that_works(tmp_path
     assert code == 0, log
     assert [event["step"] for event in list_events(tmp_path, "resume")] == [5]
     torch.testing.assert_close(read_weights(tmp_path), undisturbed[False])
+
+
+ACCUMULATING = """
+import torch, shoal, torch.distributed as dist
+shoal.init_process_group()
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+fleet = shoal.init(model, optimizer, batch_policy="split:6")
+for i, x in enumerate(fleet.steps(torch.ones(6000, 1), local_batch=3, max_samples=10**9)):
+    (-model(x).sum()).backward()
+    if i % 25 == 24:
+        model.weight.grad *= dist.get_world_size() / 150
+        optimizer.step()
+        optimizer.zero_grad()
+        if dist.get_world_size() == 3:
+            fleet.stop()
+"""
+
+
+def test_a_join_waits_for_the_update_of_an_accumulation(tmp_path):
+    """Each update adds 1 to the weight, if all of its batches had one world size."""
+    (tmp_path / "train.py").write_text(ACCUMULATING)
+    (tmp_path / "events.toml").write_text("[[event]]\nat_step = 1\njoin = 1\n")
+    options = ["--workers", 2, "--script", tmp_path / "events.toml"]
+    code, log = launch(tmp_path, *options, tmp_path / "train.py")
+    assert code == 0, log
+    (join,) = list_events(tmp_path, "join")
+    assert join["step"] % 25 == 0
+    assert read_weights(tmp_path)["weight"].item() == pytest.approx(join["step"] / 25 + 1)

@@ -171,7 +171,7 @@ class _Batches(Dataset[Any]):
         seed, number, indices, position = index
         with SampleRandomness(seed, _BATCH) as randomness:
             if position is not None:
-                samples = []
+                samples: list[Any] = []
                 for place, each in enumerate(indices, position):
                     randomness.at(place)
                     samples.append(self.dataset[each])

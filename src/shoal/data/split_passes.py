@@ -16,7 +16,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from shoal._support.trees import checksum
-from shoal.data.loaders import copy_sampler, count_ranks
+from shoal.data.loaders import copy_sampler, count_ranks, find_standard_share
 from shoal.data.passes import PassReader, Task, draw_seeded
 from shoal.data.randomness import sample_seed
 from shoal.data.shares import split_passes
@@ -44,13 +44,13 @@ class SplitShare:
         return range(start, max(start + 1, self.stop * samples // self.total))
 
 
-def find_split_obstacle(loader: DataLoader[Any]) -> str:
+def find_split_obstacle(loader: Any) -> str:
     """Return what keeps a loader's batches from being split, if anything does."""
     if isinstance(loader.dataset, IterableDataset):
         return "it reads a stream"
     if type(loader.batch_sampler) is not BatchSampler:
         return "it makes its own batches"
-    if type(loader).__iter__ is not DataLoader.__iter__:
+    if loader.__class__.__iter__ is not vars(DataLoader)["__iter__"]:
         return "its class has its own __iter__"
     return ""
 
@@ -91,19 +91,17 @@ class SplitPassReader(PassReader):
     def _draw_ranks(self, seed: int, ranks: int) -> list[Iterator[Any]]:
         """Return each rank's batches of indices."""
         batches = self._loader.batch_sampler
-        sampler = batches.sampler
+        sampler: Any = batches.sampler
         is_standard = type(sampler) is DistributedSampler
         if not is_standard and count_ranks(sampler) == 1:
             # Such ranks rely on their different seeds.
             seeds = [sample_seed(seed, 0, rank) for rank in range(ranks)]
             return [draw_seeded(batches, each, self._batches_per_seed) for each in seeds]
-        copies = []
+        copies: list[Any] = []
         for rank in range(ranks if is_standard else count_ranks(sampler)):
             other = copy.copy(batches)
             if is_standard:
-                options = sampler.shuffle, sampler.seed, sampler.drop_last
-                other.sampler = _StandardRank(sampler.dataset, ranks, rank, *options)
-                other.sampler.epoch = sampler.epoch
+                other.sampler = _copy_as_rank(batches.sampler, rank, ranks)
             elif rank != sampler.rank:  # The script's own sampler advances, and the copies do not.
                 other.sampler = copy_sampler(sampler, self._loader.dataset)
                 other.sampler.rank = rank
@@ -111,5 +109,8 @@ class SplitPassReader(PassReader):
         return [draw_seeded(each, seed, self._batches_per_seed) for each in copies]
 
 
-class _StandardRank(DistributedSampler[Any]):
-    """A rank of the run that the batch stands for, whatever the present workers are."""
+def _copy_as_rank(sampler: Any, rank: int, ranks: int) -> Any:
+    """Copy a ``DistributedSampler``. Unlike the script's own, a copy does not follow the workers."""
+    other = copy.copy(sampler)
+    other.__dict__.update(find_standard_share(sampler, rank, ranks))
+    return other
