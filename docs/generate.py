@@ -325,7 +325,8 @@ def describe_frameworks() -> str:
         f"### {framework.title}\n\n```sh\n{framework.format_command(modes.UNEDITED)}\n```"
         for framework in frameworks
     ]
-    ported = [frameworks[0].format_command(mode) for mode in (modes.PORTED, modes.SHARDED)]
+    kinds = frameworks[0], next(one for one in frameworks if not one.is_plain_loop)
+    ported = [one.format_command(mode) for one in kinds for mode in (modes.PORTED, modes.SHARDED)]
     adapted = [one.format_command(modes.ADAPTED) for one in frameworks if one.adapt]
     template = string.Template((here / "frameworks.template").read_text().strip())
     return template.substitute(

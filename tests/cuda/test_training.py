@@ -21,6 +21,7 @@ pytestmark = ON_CUDA
 WARNING = re.compile(r"shoal (warning|error)|(src/shoal/\S+|\btrain)\.py:\d+: |\[[WE]\d+ \d")
 LOST_DURING_JOIN = re.compile(r"Rendezvous failed: w\d+ is gone")
 HELD_BATCH = f"--global-batch {task.GLOBAL_BATCH}"
+SPLIT_BATCH = f"--batch-policy split:{task.GLOBAL_BATCH}"
 
 
 def port_loop(first_epoch):
@@ -51,18 +52,20 @@ class Training:
     # Those that a kill of one may end. A spare shard starts again when the others end an epoch.
     lost_workers: int = 1
     tolerance: float = 1e-5
+    repeats_body: bool = False  # which writes the files through which the test watches it
     variables: dict[str, int] = field(default_factory=dict)
 
 
 DDP = functools.partial(Training, "ddp", workers=3, fewer_workers=2, control="--batch 12")
 TRAININGS = {
-    "ddp": DDP(f"{HELD_BATCH} train.py --batch 8", port_loop("scheduler.last_epoch")),
+    "ddp": DDP(f"{SPLIT_BATCH} train.py --batch 8", port_loop("scheduler.last_epoch")),
     # NCCL reports each dead peer, as over a network. float16 rounds other batches differently.
     "ddp-fp16-compiled": DDP(
         f"{HELD_BATCH} train.py --batch 8 --fp16-compiled",
         port_loop("scheduler.last_epoch"),
         control="--batch 12 --fp16-compiled",
         tolerance=1e-3,
+        repeats_body=True,
         variables={"CUDA_STAND_IN_REMOTE_ERRORS": 1},
     ),
     "restart-mode": DDP(
@@ -74,7 +77,7 @@ TRAININGS = {
     ),
     "fsdp2": Training(
         "fsdp2",
-        f"{HELD_BATCH} --replica-size 2 train.py --batch 6",
+        f"{SPLIT_BATCH} --replica-size 2 train.py --batch 6",
         port_loop("0"),
         control="--batch 12",
         workers=4,
@@ -172,9 +175,9 @@ def test_a_disturbed_run_ends_with_the_weights_of_torchrun(tmp_path, run_control
     disturb(job, training.command, training.workers, training.fewer_workers, training.lost_workers)
     expected = run_control(training.script, training.control)
     torch.testing.assert_close(job.read_weights(), expected, atol=training.tolerance, rtol=0)
-    if (
-        training.edits
-    ):  # In restart mode, torch's own process group reports the peers that it loses.
+    if training.repeats_body:
+        assert {"the script writes" in warning for warning in list_warnings(job)} == {True}
+    elif training.edits:  # In restart mode, torch's own process group reports lost peers.
         assert list_warnings(job) == []
 
 

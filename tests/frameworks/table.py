@@ -66,6 +66,8 @@ class Framework:
         if mode is Mode.UNEDITED:
             lines = [f"{start} --local-batch 4", self.resume, f"train.py {self.arguments}"]
             return " \\\n    ".join(lines)
+        if self.is_plain_loop:
+            start = f"shoal run --workers {workers} --batch-policy split:16"
         if mode is Mode.SHARDED:
             start += " --replica-size 2"
         return f"{start} train.py"
