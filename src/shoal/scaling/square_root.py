@@ -23,9 +23,8 @@ class SquareRoot(CheckedFields, Stateless):
     Args:
         reference_batch: global batch in samples at which the base learning rate was tuned, >= 1.
 
-    Source: the square-root row of arXiv 1904.12043's baselines; tested there and in ``shoal
-        reproduce dynamic`` up to a ratio of 16 (with SGD: level with the others at 30 epochs, 9
-        points behind linear scaling at 4).
+    Source: common practice, not one paper. Tested in ``shoal reproduce dynamic`` up to a ratio of 16
+        (with SGD: level with the others at 30 epochs, and behind linear scaling at 4).
     Deviates: weight decay is untouched; some tools multiply it by the same root.
     """
 

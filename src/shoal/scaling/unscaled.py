@@ -24,8 +24,8 @@ class Unscaled(CheckedFields, Stateless):
         reference_batch: has no effect on the multiplier; kept so that every rule can be compared by
             the same ratio global_batch / reference_batch. In samples, >= 1.
 
-    Source: the identity row of arXiv 1904.12043's baselines. Nothing is extrapolated, so the tested
-        ratio is unbounded and every optimizer is allowed.
+    Source: none; this is training without a rule. Nothing is extrapolated, so the tested ratio is
+        unbounded and every optimizer is allowed.
     """
 
     reference_batch: int = integer(1)
