@@ -62,9 +62,9 @@ class LeaderState(ScoredState):
 class Leader(ScoringRule[LeaderState]):
     """Pull every worker toward the one with the lowest loss, every ``sync_every`` optimizer steps.
 
-    Use it on slow links, with faulty or unequal workers, or on rugged loss surfaces. Nothing is averaged,
-    so a bad worker does not affect the others, and a round sends half the bytes of averaging. It is no
-    faster than averaging for equal workers on an easy problem.
+    Use it when workers may be faulty, or when none may wait for another. Nothing is averaged, so a bad
+    worker does not affect the others. A round sends half the bytes of averaging, but more workers save few
+    steps, so on a slow link with healthy workers, [choose a rule that averages](sync-rules.md#choose-a-rule).
 
     After the optimizer step, with group leader z and global leader z_G::
 
