@@ -1,6 +1,7 @@
 """A paper defined as a plain list of experiments."""
 
 import json
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -8,10 +9,13 @@ from pathlib import Path
 import pytest
 import torch
 
+from shoal.cli.reproduce import reproduce
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.jobs import TrainingJob
 from shoal.reproduce.paper import Claim, Experiment, Paper, load_paper, resolve
 from tests.reproduce.support import run
+
+NAMES = [command.name for command in reproduce.registered_commands]
 
 
 def add_jobs(context) -> None:
@@ -40,7 +44,7 @@ def run_all(directory: Path, *experiments: Experiment, **flags):
     return run(paper, directory, **flags)
 
 
-@pytest.mark.parametrize("name", ["dynamic", "batch-size", "leader", "models", "cifar10", "loop"])
+@pytest.mark.parametrize("name", NAMES)
 def test_a_paper_names_existing_functions_and_claims(name) -> None:
     paper = load_paper(name)
     names = [claim.measure for claim in paper.claims.values()]
@@ -49,6 +53,30 @@ def test_a_paper_names_existing_functions_and_claims(name) -> None:
     listed = [id for experiment in paper.experiments for id in experiment.claims]
     assert sorted(listed) == sorted(id for id in paper.claims if not id.startswith("Q"))
     assert all(claim.claim and claim.criterion and claim.bounds for claim in paper.claims.values())
+
+
+def test_no_two_reproductions_share_an_id() -> None:
+    counts = Counter(id for name in NAMES for id in load_paper(name).claims)
+    assert [id for id, count in counts.items() if count > 1] == []
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_former_id_names_one_claim(name) -> None:
+    claims = load_paper(name).claims
+    names = [*claims, *(claim.former_id for claim in claims.values() if claim.former_id)]
+    assert len(set(names)) == len(names)
+
+
+@pytest.mark.parametrize("model", ["fcn", "ssd"])
+@pytest.mark.parametrize("comparison", ["static", "linear", "spike"])
+def test_only_accepts_a_former_id(model, comparison, tmp_path: Path) -> None:
+    paper, ran = load_paper("models"), []
+    experiments = [
+        replace(e, run=lambda context: ran.append(context.experiment.name), check="")
+        for e in paper.experiments
+    ]
+    run(replace(paper, experiments=experiments), tmp_path, only=[f"dynamic-{model}-{comparison}"])
+    assert ran == [f"dynamic-{model}"]
 
 
 def test_claims_of_skipped_experiments_are_not_run_all(tmp_path: Path) -> None:

@@ -149,7 +149,7 @@ def test_short_runs_need_twenty_points() -> None:
 
 def test_a_smoke_test_has_the_bounds_of_its_claim() -> None:
     poor = runs(dynamic=full(90.0), dynamic_spike=full(0.7))
-    assert all(shown(PAPER, id, runs()) for id in ("Q1", "Q3", "Q4"))
-    assert not shown(PAPER, "Q1", poor) and not shown(PAPER, "Q3", poor)
-    assert "4 seeds" in PAPER.claims["Q1"].criterion
-    assert PAPER.claims["Q3"].claim.startswith("Smoke test of D3")
+    assert all(shown(PAPER, id, runs()) for id in ("QD1", "QD3", "QD4"))
+    assert not shown(PAPER, "QD1", poor) and not shown(PAPER, "QD3", poor)
+    assert "4 seeds" in PAPER.claims["QD1"].criterion
+    assert PAPER.claims["QD3"].claim.startswith("Smoke test of D3")

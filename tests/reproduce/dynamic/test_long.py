@@ -127,4 +127,4 @@ def test_thresholds(accuracy, spike, expected) -> None:
     runs = {name: {"accuracy": 90.0, "spike": 1.0} for name in SETTINGS["methods"]}
     runs |= {name: {"accuracy": accuracy, "spike": spike} for name in runs if "dynamic" in name}
     found = {name: long.collect_metrics([one] * 3) for name, one in runs.items()}
-    assert [shown(PAPER, f"L{n}", found) for n in range(1, 5)] == expected * 2
+    assert [shown(PAPER, f"F{n}", found) for n in range(1, 5)] == expected * 2

@@ -62,9 +62,9 @@ def test_command_writes_files_and_prints_results(
     verdicts = {claim["id"]: claim["verdict"] for claim in document["claims"]}
     assert [verdicts[f"T{n}"] for n in range(1, 7)] == ["shown"] * 6
     assert [verdicts[f"D{n}"] for n in range(1, 5)] == ["not run"] * 4
-    assert [verdicts[f"L{n}"] for n in range(1, 5)] == ["not run"] * 4
-    assert {verdicts[f"Q{n}"] for n in (1, 3, 4)} <= {"shown", "not shown"}
-    assert "2" in document["not_run"]["D1"] and "--long" in document["not_run"]["L1"]
+    assert [verdicts[f"F{n}"] for n in range(1, 5)] == ["not run"] * 4
+    assert {verdicts[f"QD{n}"] for n in (1, 3, 4)} <= {"shown", "not shown"}
+    assert "2" in document["not_run"]["D1"] and "--long" in document["not_run"]["F1"]
     assert document["environment"]["command"] == "shoal reproduce dynamic --quick"
     assert len(document["raw"]["digits"]) == 13
     assert all(len(row["accuracy"]) == 2 for row in document["raw"]["digits"].values())
@@ -84,12 +84,12 @@ def test_long_run_stops_at_the_limit_and_resumes(tiny: pytest.MonkeyPatch, tmp_p
     assert "4 of 15 long runs are finished" in logs
     document = json.loads((tmp_path / "result.json").read_text())
     assert len(document["raw"]["long"]) == 4
-    assert "4 of 15" in document["not_run"]["L2"]
+    assert "4 of 15" in document["not_run"]["F2"]
     code, shown, logs = call("--long", "--json", "--out", str(tmp_path))
     assert code == 0
     assert logs.count(": cached") == 4
     verdicts = {claim["id"]: claim["verdict"] for claim in json.loads(shown)["claims"]}
-    assert {verdicts[f"L{n}"] for n in range(1, 5)} <= {"shown", "not shown"}
+    assert {verdicts[f"F{n}"] for n in range(1, 5)} <= {"shown", "not shown"}
     assert len(list((tmp_path / "long").iterdir())) == 15
 
 

@@ -1,4 +1,4 @@
-"""L1-L4: a small CNN on Fashion-MNIST with random and trace-driven worker counts.
+"""F1-F4: a small CNN on Fashion-MNIST with random and trace-driven worker counts.
 
 Without BatchNorm a step over the whole global batch equals the weighted mean over any split of it
 into workers, so virtual workers need no loop of their own.
