@@ -5,6 +5,7 @@ use_directory_urls: false
 exclude_docs: |
   *.py
   *.template
+  *.toml
   __pycache__/
 hooks:
   - docs/hooks.py
@@ -71,6 +72,10 @@ nav:
       - advice.md
       - studies.md
       - recipes.md
+  - Papers:
+      - papers/dynamic-sgd.md
+      - papers/leader-sgd.md
+      - Batch size (Shallue et al.): papers/batch-size.md
   - Reference:
       - limits.md
       - results.md

@@ -1,59 +1,153 @@
-"""Rewrite the measured cells of the CIFAR-10 tables in results.md from the stored runs.
+"""Write the measured tables of the papers' guides and of results.md from the stored results.
 
-A row is found by its first cell, such as the id of a claim, and its last cells are replaced.
+A page names each table in a comment above it. ``papers/claims.toml`` has the wording of the claims.
 The README's count of the verdicts is rewritten too.
 """
 
+import inspect
 import io
+import json
 import math
+import re
 import shutil
-from collections import Counter
-from collections.abc import Sequence
+import tomllib
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from shoal.cli.reproduce import reproduce
 from shoal.reproduce.context import ReproductionOptions
 from shoal.reproduce.harness import run_paper
-from shoal.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
+from shoal.reproduce.paper import ClaimResult, ClaimVerdict, Paper, load_paper
 from shoal.reproduce.result import ReproductionResult, format_value
 
-PAGE = Path(__file__).with_name("results.md")
-README = Path(__file__).parents[1] / "README.md"
+DOCS = Path(__file__).parent
+PAGES = [DOCS / "results.md", *sorted(DOCS.glob("papers/*.md"))]
+TABLE = re.compile(r"(<!-- docs/verdicts.py writes the table (\S+)\. -->\n\n)(?:\|.*\n)*")
+README = DOCS.parent / "README.md"
 README_MARKER = "<!-- docs/verdicts.py writes the next paragraph. -->\n\n"
-STORED = Path(__file__).parents[1] / "results" / "cifar10"
+RESULTS = DOCS.parent / "results"
+COMMANDS = {command.name: command.callback for command in reproduce.registered_commands}
+# The guide that takes a reproduction's claims until claims.toml places them.
+GUIDES = {"dynamic": "dynamic-sgd", "leader": "leader-sgd", "batch-size": "batch-size"}
 
 
 def judge_stored_runs() -> ReproductionResult:
     with TemporaryDirectory() as scratch:
         out = Path(scratch, "out")
-        shutil.copytree(STORED, out, ignore=shutil.ignore_patterns("work"))
+        shutil.copytree(RESULTS / "cifar10", out, ignore=shutil.ignore_patterns("work"))
         options = ReproductionOptions(directory=out, processes=1)
         return run_paper(load_paper("cifar10"), options, io.StringIO())
 
 
-def describe_measurement(claim: ClaimResult) -> str:
-    value = claim.value
+def read_stored_verdicts(results: Path = RESULTS) -> dict[str, ClaimResult]:
+    """Return the tested claims of the small-scale reproductions, by their current ids."""
+    verdicts = {}
+    for path in sorted([*results.glob("small-scale/*.json"), *results.glob("*/result.json")]):
+        stored = json.loads(path.read_text("utf-8"))
+        paper = load_paper(stored["name"])
+        for claim in stored["claims"]:
+            id = paper.get_current_id(claim["id"])
+            verdict = ClaimVerdict(claim["verdict"])
+            reason = stored.get("not_shown", {}).get(claim["id"], "")
+            if verdict is not ClaimVerdict.NOT_RUN:
+                verdicts[id] = ClaimResult(**claim | {"id": id, "verdict": verdict}, reason=reason)
+    return verdicts
+
+
+def format_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [head, ["---"] * len(head), *rows]
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+
+
+def summarize_value(value: Any) -> str:
     if not isinstance(value, dict) or "interval" not in value:
         return format_value(value)
     low, high = value["interval"]
-    interval = "" if math.isnan(low) else f" [{low:.2f}, {high:.2f}]"
+    interval = "" if math.isnan(low) else f" [{low:.2f}, {high:.2f}]".replace("inf", "∞")
+    speed = f"{interval} times as fast to an error of {value.get('level', math.nan):g}"
     if "speedup" in value:
-        text = f"{value['speedup']:.2f}{interval} times, to {value['level']:g}"
-    elif "speedup_at_least" in value:
-        text = f"At least {value['speedup_at_least']:.2f}{interval} times, to {value['level']:g}"
-    else:
-        text = f"{value.get('slope', value.get('difference')):+z.2f}{interval}"
-    return text.replace("-", "\N{MINUS SIGN}").replace("inf", "∞")
+        return f"{value['speedup']:.2f}{speed}"
+    if "speedup_at_least" in value:
+        return f"At least {value['speedup_at_least']:.2f}{speed}"
+    return f"{value.get('slope', value.get('difference')):+z.2f}{interval}"
 
 
-def describe_claim(claim: ClaimResult) -> list[str]:
-    verdict = {
-        ClaimVerdict.SHOWN: "shown",
-        ClaimVerdict.NOT_SHOWN: f"**{claim.describe_verdict()}**",
-        ClaimVerdict.NOT_RUN: "not yet run",
+def describe_measurement(value: Any, template: str) -> str:
+    text = summarize_value(value)
+    # A sentence or None stands for a failed or missing experiment, and has no fields.
+    if not isinstance(value, str | None):
+        fields = value if isinstance(value, dict) else {}
+        text = template.format_map(fields | {"v": value, "summary": text})
+    return re.sub(r"(?<!\w)-(?=[\d∞])", "\N{MINUS SIGN}", text)
+
+
+def describe_verdict(claim: ClaimResult, reason: str) -> str:
+    if claim.verdict is ClaimVerdict.NOT_SHOWN:
+        return f"**{replace(claim, reason=claim.reason or reason).describe_verdict()}**"
+    return str(claim.verdict)
+
+
+def describe_command(paper: Paper, id: str) -> str:
+    """Return the arguments of ``shoal reproduce`` that test a claim, and its id if they lack it."""
+    (experiment,) = (e for e in paper.experiments if id in e.claims)
+    options = inspect.signature(COMMANDS[paper.name]).parameters
+    words = [paper.name]
+    if "data" in options:
+        words.append("--data DIR")
+    if experiment.when == "long":
+        words.append("--long")
+    if "only" in options:
+        return f"`{' '.join(words)} --only {id}`"
+    return f"`{' '.join(words)}` ({id})"
+
+
+def describe_claims(verdicts: Mapping[str, ClaimResult]) -> dict[str, str]:
+    """Return two tables per guide, which together have every claim but the smoke tests."""
+    papers = {
+        id: paper
+        for paper in map(load_paper, COMMANDS)
+        for experiment in paper.experiments
+        for id in experiment.claims
     }
-    return [str(len(claim.seeds) or ""), describe_measurement(claim), verdict[claim.verdict]]
+    guides = tomllib.loads((DOCS / "papers" / "claims.toml").read_text("utf-8"))
+    entries = [
+        (f"{guide}.{owner}", text, id, wording)
+        for guide, owners in guides.items()
+        for owner, claims in owners.items()
+        for text, tests in claims.items()
+        for id, wording in tests.items()
+    ]
+    placed = {id for _, _, id, _ in entries}
+    if unknown := placed - set(papers):
+        raise ValueError(f"No reproduction tests {sorted(unknown)}. Remove them from claims.toml.")
+    for id, paper in papers.items():
+        if id in placed:
+            continue
+        if paper.name not in GUIDES:
+            raise ValueError(f"No guide lists the claim {id}. Add it to docs/papers/claims.toml.")
+        claim = paper.claims[id]
+        entries.append((f"{GUIDES[paper.name]}.paper", claim.claim, id, {"on": claim.criterion}))
+
+    tables = defaultdict(list)
+    previous = None
+    for table, text, id, wording in entries:
+        result = verdicts.get(id) or papers[id].claims[id].not_run()
+        seeds = f"; {len(result.seeds)} seeds" if len(result.seeds) > 2 else ""
+        row = [
+            "" if text == previous else text,
+            wording["on"] + seeds,
+            describe_measurement(result.value, wording.get("measured", "{summary}")),
+            describe_verdict(result, wording.get("reason", "")),
+            describe_command(papers[id], id),
+        ]
+        tables[table].append([cell.replace("|", "\\|") for cell in row])
+        previous = text
+    head = ["Claim", "Tested on", "Measured", "Verdict", "`shoal reproduce`"]
+    return {name: format_table(head, rows) for name, rows in tables.items()}
 
 
 def read_table(result: ReproductionResult, name: str) -> list[dict[str, Any]]:
@@ -63,66 +157,85 @@ def read_table(result: ReproductionResult, name: str) -> list[dict[str, Any]]:
     return [dict(zip(table.head, row, strict=True)) for row in table.values]
 
 
-def describe_controls(result: ReproductionResult) -> dict[str, list[str]]:
+def describe_controls(result: ReproductionResult) -> str:
     errors = {
         (row["method"], row["model"]): row["mean of the last 3 errors"]
         for row in read_table(result, "leader-control")
     }
-    return {
-        "16 workers under Leader SGD: the leader, and the mean": [
-            errors["leader", "leader"],
-            errors["leader", "mean"],
-        ],
-        "16 workers with `pull=0`: the leader, and the mean": [
-            errors["no-pull", "leader"],
-            errors["no-pull", "mean"],
-        ],
-        "One worker: its last weights, and their running average": [
-            errors["single", "last"],
-            errors["single", "average"],
-        ],
-    }
+    trainings = [
+        ("16 workers under Leader SGD: the leader, and the mean", "leader", "leader", "mean"),
+        ("16 workers with `pull=0`: the leader, and the mean", "no-pull", "leader", "mean"),
+        ("One worker: its last weights, and their running average", "single", "last", "average"),
+    ]
+    rows = [
+        [title, errors[method, one], errors[method, averaged]]
+        for title, method, one, averaged in trainings
+    ]
+    return format_table(["Training", "One model", "Averaged weights"], rows)
 
 
-def describe_baselines(result: ReproductionResult) -> dict[str, list[str]]:
-    def describe(experiment: str, method: str, level: float) -> list[str]:
+def describe_baselines(result: ReproductionResult) -> str:
+    def describe(title: str, experiment: str, method: str, level: float) -> list[str]:
         rows = read_table(result, experiment)
         (row,) = (row for row in rows if (row["method"], row["to error"]) == (method, level))
-        return [row["last error"], f"{level:g}", row["s at 1 Gbit/s"], row["s at 10 Gbit/s"]]
+        return [title, row["last error"], f"{level:g}", row["s at 1 Gbit/s"], row["s at 10 Gbit/s"]]
 
-    return {
-        "Leader SGD on 4 workers": describe("leader-4", "leader (mean)", 35),
-        "EASGD's center on 4 workers": describe("leader-4", "easgd (center)", 35),
-        "DOWNPOUR on 4 workers": describe("leader-4", "downpour (center)", 35),
-        "Leader SGD on 16 workers": describe("leader-16", "leader (mean)", 40),
-        "EASGD's mean on 16 workers": describe("leader-16", "easgd (mean)", 40),
-        "One worker, for twice the steps of the 16": describe("leader-16", "single (mean)", 40),
-    }
+    head = ["Method", "Last error", "Target error", "Seconds to it at 1 Gbit/s", "At 10 Gbit/s"]
+    rows = [
+        describe("Leader SGD on 4 workers", "leader-4", "leader (mean)", 35),
+        describe("EASGD's center on 4 workers", "leader-4", "easgd (center)", 35),
+        describe("DOWNPOUR on 4 workers", "leader-4", "downpour (center)", 35),
+        describe("Leader SGD on 16 workers", "leader-16", "leader (mean)", 40),
+        describe("EASGD's mean on 16 workers", "leader-16", "easgd (mean)", 40),
+        describe("One worker, for twice the steps of the 16", "leader-16", "single (mean)", 40),
+    ]
+    return format_table(head, rows)
 
 
-def describe_curve(result: ReproductionResult) -> dict[str, list[str]]:
+def describe_outputs() -> str:
+    """Compare Leader SGD's output models with all-reduce, on the runs of the claim L1."""
+    stored = json.loads((RESULTS / "small-scale" / "leader-long.json").read_text("utf-8"))
+    (table,) = (table for table in stored["tables"] if "leader" in table["columns"])
+    runs = [dict(zip(table["columns"], row, strict=True)) for row in table["rows"]]
+    all_reduce = {run["p"]: run["mean"] for run in runs if run["method"] == "synchronous SGD"}
+    rows = [
+        [str(run["p"]), str(run["tau"]), all_reduce[run["p"]], run["mean"], run["leader"]]
+        for run in runs
+        if run["method"] == "LSGD"
+    ]
+    return format_table(["Workers", "`sync_every`", "All-reduce", "The mean", "The leader"], rows)
+
+
+def describe_curve(result: ReproductionResult) -> str:
     rows = read_table(result, "batch-size")
-    return {
-        "Global batch": [f"{row['global batch']:,}" for row in rows],
-        "Median steps to an error of 60": [f"{row['median steps']:,.0f}" for row in rows],
-        "Seeds that reached it": [row["seeds at the goal"] for row in rows],
+    head = ["Global batch", *(f"{row['global batch']:,}" for row in rows)]
+    steps = ["Median steps to an error of 60", *(f"{row['median steps']:,.0f}" for row in rows)]
+    seeds = ["Seeds that reached it", *(row["seeds at the goal"] for row in rows)]
+    return format_table(head, [steps, seeds])
+
+
+def describe_precisions(result: ReproductionResult) -> str:
+    rows = [[f"`{name}`", raw.get("precision", "not run")] for name, raw in result.raw.items()]
+    return format_table(["Experiment", "Precision"], rows)
+
+
+def render_pages(result: ReproductionResult) -> dict[Path, str]:
+    """Return each page with its tables rewritten. ``result`` is that of the CIFAR-10 runs."""
+    verdicts = read_stored_verdicts() | {claim.id: claim for claim in result.claims}
+    tables = describe_claims(verdicts) | {
+        "controls": describe_controls(result),
+        "baselines": describe_baselines(result),
+        "outputs": describe_outputs(),
+        "curve": describe_curve(result),
+        "precisions": describe_precisions(result),
     }
-
-
-def update_rows(page: str, result: ReproductionResult) -> str:
-    cells = {f"`{claim.id}`": describe_claim(claim) for claim in result.claims}
-    for name, raw in result.raw.items():
-        cells[f"`{name}`"] = [raw.get("precision", "not yet run")]
-    cells |= describe_controls(result) | describe_baselines(result) | describe_curve(result)
-    before, heading, rest = page.partition("## CIFAR-10\n")
-    lines = rest.split("\n")
-    for name, new in cells.items():
-        index = next((i for i, line in enumerate(lines) if line.startswith(f"| {name} |")), None)
-        if index is None:
-            raise ValueError(f"{PAGE} has no row for {name}. Add one.")
-        old = [cell.strip() for cell in lines[index].split("|")[1:-1]]
-        lines[index] = f"| {' | '.join([*old[: -len(new)], *new])} |"
-    return before + heading + "\n".join(lines)
+    pages = {
+        path: TABLE.sub(lambda found: found[1] + tables.pop(found[2]), path.read_text("utf-8"))
+        for path in PAGES
+    }
+    if tables:
+        raise ValueError(f"No page has the tables {sorted(tables)}. Add a comment for each.")
+    return pages
 
 
 def summarize_verdicts(claims: Sequence[ClaimResult]) -> str:
@@ -152,5 +265,6 @@ def update_readme(readme: str, result: ReproductionResult) -> str:
 
 if __name__ == "__main__":
     judged = judge_stored_runs()
-    PAGE.write_text(update_rows(PAGE.read_text("utf-8"), judged), "utf-8")
+    for page, text in render_pages(judged).items():
+        page.write_text(text, "utf-8")
     README.write_text(update_readme(README.read_text("utf-8"), judged), "utf-8")

@@ -1,27 +1,82 @@
-"""The manual's account of the stored small-scale reproductions."""
+"""The guides' tables of claims. ``cifar10/test_run.py`` tests that the pages have the current ones."""
 
 import json
 import re
+import runpy
+import shlex
+import tomllib
 from pathlib import Path
 
+import pytest
+
+from shoal.cli import build_command
+from shoal.reproduce.paper import load_paper
+
 ROOT = Path(__file__).parents[2]
-REASONS = {"Contradicted", "No such effect at this scale", "Too few seeds"}
+REASONS = {"contradicted", "no such effect at this scale", "too few seeds"}
+VERDICTS = runpy.run_path(str(ROOT / "docs" / "verdicts.py"))
 
 
-def test_the_manual_gives_a_reason_for_each_claim_that_is_not_shown():
-    stored = set()
-    for path in (ROOT / "results" / "small-scale").glob("*.json"):
-        result = json.loads(path.read_text("utf-8"))
-        not_shown = (claim for claim in result["claims"] if claim["verdict"] == "not shown")
-        stored |= {(result["name"], claim["id"]) for claim in not_shown}
+def read_rows(text):
+    """Return the verdict, the arguments of ``shoal reproduce`` and the id in each row of claims."""
+    rows = re.findall(r"\| \**((?:not )?(?:shown|run)[\w :]*)\** \| `(.+)`(?: \((.+)\))? \|", text)
+    return [(verdict, command, id or command.split()[-1]) for verdict, command, id in rows]
 
-    page = (ROOT / "docs" / "results.md").read_text("utf-8")
-    section = page.partition("## Small-scale reproductions\n")[2]
-    _header, *rows = (line for line in section.splitlines() if line.startswith("| "))
-    listed, paper = set(), None
-    for row in rows:
-        name, _, _, reason, ids = (cell.strip() for cell in row.split("|")[1:-1])
-        paper = name.strip("`") or paper
-        assert reason in REASONS, row
-        listed |= {(paper, id) for id in re.findall(r"`(.+?)`", ids)}
-    assert listed == stored
+
+ROWS = read_rows("".join(path.read_text("utf-8") for path in ROOT.glob("docs/papers/*.md")))
+
+
+def test_the_guides_list_every_claim_once():
+    papers = map(load_paper, VERDICTS["COMMANDS"])
+    claims = [id for paper in papers for e in paper.experiments for id in e.claims]
+    assert sorted(id for _, _, id in ROWS) == sorted(claims)
+
+
+def test_each_command_parses():
+    commands = build_command().commands["reproduce"].commands
+    for _, command, id in ROWS:
+        name, *words = shlex.split(command)
+        options = commands[name].make_context(name, words).params
+        assert list(options.get("only", [id])) == [id]
+
+
+def test_the_guides_have_the_stored_verdicts():
+    listed = {id: verdict.partition(":")[0] for verdict, _, id in ROWS}
+    stored = {id: claim.verdict for id, claim in VERDICTS["read_stored_verdicts"]().items()}
+    assert stored and stored.items() <= listed.items(), "Run python docs/verdicts.py."
+
+
+def test_exactly_the_claims_that_are_not_shown_have_a_reason():
+    not_shown = {id: verdict for verdict, _, id in ROWS if verdict.startswith("not shown")}
+    unexplained = [id for id, text in not_shown.items() if text.partition(": ")[2] not in REASONS]
+    assert unexplained == [], "Give each a reason in docs/papers/claims.toml."
+
+    guides = tomllib.loads((ROOT / "docs" / "papers" / "claims.toml").read_text("utf-8"))
+    claims = [
+        tests for guide in guides.values() for table in guide.values() for tests in table.values()
+    ]
+    explained = {id for tests in claims for id, wording in tests.items() if "reason" in wording}
+    assert explained <= set(not_shown)
+
+
+@pytest.mark.parametrize(
+    ("name", "stored_id", "id", "value", "guide"),
+    [
+        ("batch-size", "C2", "C2", "8 to 512", "batch-size"),
+        ("dynamic", "L2", "F2", {"ratio": 0.25}, "dynamic-sgd"),
+    ],
+)
+def test_a_stored_result_reaches_its_guide(name, stored_id, id, value, guide, tmp_path):
+    claim = {"id": stored_id, "claim": "", "criterion": "", "value": value, "verdict": "shown"}
+    (tmp_path / "small-scale").mkdir()
+    (tmp_path / "small-scale" / "new.json").write_text(
+        json.dumps({"name": name, "claims": [claim]})
+    )
+    tables = VERDICTS["describe_claims"](VERDICTS["read_stored_verdicts"](tmp_path))
+    tested = [
+        (table, row[2])
+        for table, text in tables.items()
+        for row in read_rows(text)
+        if row[0] != "not run"
+    ]
+    assert tested == [(f"{guide}.paper", id)]

@@ -223,8 +223,8 @@ def test_the_manual_follows_from_the_stored_runs():
     script = runpy.run_path(str(STORED.parents[1] / "docs" / "verdicts.py"))
     result = script["judge_stored_runs"]()
     assert all(len(line) <= 80 for table in result.tables for line in table.lines(80))
-    page = script["PAGE"].read_text("utf-8")
-    assert script["update_rows"](page, result) == page, "Run python docs/verdicts.py."
+    for path, text in script["render_pages"](result).items():
+        assert path.read_text("utf-8") == text, "Run python docs/verdicts.py."
     readme = script["README"].read_text("utf-8")
     assert script["update_readme"](readme, result) == readme, "Run python docs/verdicts.py."
 
