@@ -20,7 +20,7 @@ doctor: [RUN] --json --gpus
 recipes: [NAME] --variant --json
 release: RUN [DEVICE] --json
 report: RUN --json
-reproduce batch-size: --quick --long --out --json --strict --long-searches
+reproduce batch-size: --quick --long --out --json --strict --long-searches --processes --only
 reproduce cifar10: --data --out --json --strict --only --seed
 reproduce dynamic: --quick --long --out --json --strict --seed-base --long-cells --processes
 reproduce leader: --quick --long --out --json --strict --long-cells --processes --only

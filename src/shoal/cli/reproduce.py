@@ -88,7 +88,7 @@ def batch_size(
         bool, typer.Option("--quick", help="Run the noisy quadratic and a small digits study.")
     ] = False,
     is_long: Annotated[
-        bool, typer.Option("--long", help="Add the Fashion-MNIST studies (hours, resumable).")
+        bool, typer.Option("--long", help="Add the comparison of nine workloads (resumable).")
     ] = False,
     directory: OutDirectory = Path("reproduce-out/batch-size"),
     as_json: JsonFlag = False,
@@ -99,12 +99,19 @@ def batch_size(
             "--long-searches", metavar="N", help="With --long, stop after N new searches."
         ),
     ] = None,
+    processes: Processes = None,
+    only: OnlyClaims = None,
 ) -> None:
     """Measuring the Effects of Data Parallelism (Shallue et al. 2019): steps against batch size."""
     from shoal.reproduce.context import ReproductionOptions
 
     options = ReproductionOptions(
-        is_quick=is_quick, is_long=is_long, directory=directory, long_limit=long_limit
+        is_quick=is_quick,
+        is_long=is_long,
+        directory=directory,
+        long_limit=long_limit,
+        processes=processes,
+        only=only or (),
     )
     _run("batch-size", options, as_json=as_json, strict=strict)
 

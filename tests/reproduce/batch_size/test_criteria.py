@@ -82,16 +82,7 @@ def test_paper_claims_on_a_synthetic_study(analysis: AnalyzedStudy) -> None:
     fits = verdicts.list_fits("digits", analysis)
     assert len(fits) == 9 and all(fit is not None for fit in fits.values())
     form = judge("C1", fits)
-    one = fits["digits sgd 0.13"]
-    sizes = dict.fromkeys(("fc_128x3", "fc_128x3_quarter", "fc_64x3", "fc_256x3"), one)
     assert form.verdict is ClaimVerdict.SHOWN, form.value
-    few = judge("C2", {"digits": one, "other": None})
-    assert few.verdict is ClaimVerdict.NOT_RUN
-    by_batch = dict(list(fits.items())[:6])
-    spread = judge("C2", by_batch)
-    assert spread.verdict is ClaimVerdict.SHOWN
-    assert judge("C8", sizes).verdict is ClaimVerdict.SHOWN
-    assert judge("C8", sizes | {"fc_128x3_quarter": None}).verdict is ClaimVerdict.NOT_RUN
 
 
 def test_momentum_claims_fail_when_curves_are_equal() -> None:

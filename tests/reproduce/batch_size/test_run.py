@@ -6,20 +6,18 @@ import json
 import math
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 
-import numpy as np
 import pytest
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.batch_size import crosscheck, rederive, studies, verdicts
+from shoal.reproduce.batch_size import comparison, crosscheck, rederive, studies, verdicts
 from shoal.reproduce.batch_size import run as runs
 from shoal.reproduce.context import ReproductionOptions
 from shoal.reproduce.harness import run_paper
 from shoal.reproduce.paper import ClaimVerdict
 from shoal.reproduce.result import ReproductionResult
 from shoal.study import Budget, Log, ReverseLog, Space, StudySpec, load_workload
-from shoal.study.analysis.tables import MetricColumn, read_study
+from shoal.study.analysis.tables import read_study
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin, run_study
@@ -41,7 +39,8 @@ CURVES = SyntheticCurves(
 
 
 def run(directory: Path, **options) -> ReproductionResult:
-    return run_paper(PAPER, ReproductionOptions(directory=directory, **options), io.StringIO())
+    chosen = ReproductionOptions(directory=directory, processes=1, **options)
+    return run_paper(PAPER, chosen, io.StringIO())
 
 
 def synthetic_spec(is_full: bool) -> StudySpec:
@@ -180,7 +179,6 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
         )
 
     sizes = {"digits": (400, 5), "digits-full": (60, 3), "digits-quick": (400, 4)}
-    monkeypatch.setattr(studies, "available_cpus", lambda: 1)
     monkeypatch.setattr(
         runs, "spec_from", lambda table: shrunk(spec_from(table), *sizes[table["name"]])
     )
@@ -213,7 +211,7 @@ def test_default_run_judges_all_but_the_long_claims(
     claims = {claim.id: claim for claim in result.claims}
     assert list(claims) == [id for id in PAPER.claims if not id.startswith("Q")]
     not_run = {name for name, claim in claims.items() if claim.verdict is ClaimVerdict.NOT_RUN}
-    assert not_run == {"C2", "C8"}
+    assert not_run == set(PAPER.experiments[-1].claims)
     assert result.not_run["C2"] == "--long was not given"
     assert claims["P11"].verdict is ClaimVerdict.SHOWN, claims["P11"].value
     # A second run reuses the studies and gives the same verdicts.
@@ -222,16 +220,14 @@ def test_default_run_judges_all_but_the_long_claims(
     assert again.to_dict()["claims"] == result.to_dict()["claims"]
     assert (out / "figures" / "steps.svg").exists()
     # An interrupted long experiment keeps those verdicts and reports its own progress.
-    monkeypatch.setattr(runs, "run_studies", lambda context: {})
+    monkeypatch.setattr(comparison, "_run_studies", lambda context, paths: None)
     experiments = tuple(dataclasses.replace(e, check="") for e in PAPER.experiments)
     options = ReproductionOptions(directory=out, is_long=True)
-    with pytest.raises(ResumableStop, match="0 of 108"):
+    with pytest.raises(ResumableStop, match="0 of 270"):
         run_paper(dataclasses.replace(PAPER, experiments=experiments), options, io.StringIO())
     document = json.loads((out / "result.json").read_text())
     assert document["claims"] == result.to_dict()["claims"]
-    rows = document["tables"][-1]["rows"]
-    assert len(rows) == 6 and {cell for row in rows for cell in row[3:]} == {"-"}
-    assert "0 of 108" in document["not_run"]["C8"]
+    assert "0 of 270" in document["not_run"]["C8"]
 
 
 def test_invalid_options_are_rejected(tmp_path: Path) -> None:
@@ -245,11 +241,7 @@ def test_invalid_options_are_rejected(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("*/"))
 
 
-def test_goal_is_ten_percent_above_the_best_pilot_error() -> None:
-    rows = np.arange(4)
-    column = MetricColumn(
-        rows, rows, np.array([0.5, 0.2134, np.nan, 0.1]), np.array([True, True, True, False])
-    )
-    tables = SimpleNamespace(metric=lambda key, metric: {runs.FASHION_METRIC: column}[metric])
-    pilot = SimpleNamespace(spec=synthetic_spec(is_full=True), tables=tables)
-    assert runs.derive_goal(pilot) == 0.23
+@pytest.mark.release_check
+def test_only_runs_the_main_study_that_the_budgets_need(tmp_path: Path, small: None) -> None:
+    result = run(tmp_path, only=["P9"])
+    assert set(result.judged) == set(PAPER.experiments[3].claims)

@@ -1,41 +1,27 @@
-"""Run the studies on digits and the resumable ones on Fashion-MNIST, and report them.
-
-Digits has a smoke test, the main study, and one with full step budgets.
-
-Fashion-MNIST has a small CNN and fully connected networks.
-Each goal is 1.1 times the best validation error of a pilot (12 trials, B = 32, 16,384 samples),
-rounded to two digits. The fully connected networks share one goal so that they are comparable.
-Searches stop at the goal (kappa = 1), run twice, and skip the boundary check.
-"""
+"""Run and report the studies on digits: a smoke test, the main study, and one with full budgets."""
 
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
-from shoal.data import image_task
-from shoal.data.fashion_mnist import DataMissing
-from shoal.errors import UsageError
 from shoal.report.panels import Panel
 from shoal.reproduce.batch_size import studies, verdicts
 from shoal.reproduce.batch_size.crosscheck import CrossCheck
 from shoal.reproduce.batch_size.studies import HEAVY, NESTEROV, SGD, AnalyzedStudy
 from shoal.reproduce.batch_size.verdicts import BudgetTable
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.paper import Settings
 from shoal.study import StudySpec
 from shoal.study.analysis.fit import TradeoffFit
-from shoal.study.execution.runner_pool import RunnersStopped
 from shoal.study.spec_file import spec_from
 
 
 def _run_study(context: ExperimentContext, spec: StudySpec | None = None) -> AnalyzedStudy:
     spec = spec or spec_from(context.settings["study"])
     directory = context.options.directory / "studies" / spec.name
-    studies.run_searches(spec, directory, context.stream)
+    studies.run_searches(spec, directory, context)
     return studies.analyze(spec, directory)
 
 
@@ -56,22 +42,31 @@ def run_smoke_test(context: ExperimentContext) -> None:
     report_steps(context, study)
 
 
-def run_main(context: ExperimentContext) -> None:
+def _run_main_study(context: ExperimentContext) -> AnalyzedStudy:
     """Run the main study, and once more the points whose optimum is at a boundary of their range."""
-    study = _run_study(context)
+    (main,) = (
+        experiment for experiment in context.paper.experiments if experiment.name == "digits"
+    )
+    study = _run_study(context, spec_from(main.settings["study"]))
     if (spec := studies.recenter_spec(study)) is not None:
         points = sorted((name, b) for name, curve in spec.curves.items() for b in curve.spaces)
         study = studies.merge_recentered(study, dict.fromkeys(points, _run_study(context, spec)))
         context.raw["recentred"] = [f"{curve} at {batch}" for curve, batch in points]
     _record(context, study)
+    context.shared["main"] = study
+    return study
+
+
+def run_main(context: ExperimentContext) -> None:
+    study = _run_main_study(context)
     context.judge(study, seeds=[study.spec.seed])
     report_steps(context, study)
-    context.shared["main"] = study
 
 
 def run_budgets(context: ExperimentContext) -> None:
     settings = context.settings
-    main: AnalyzedStudy = context.shared["main"]
+    # `--only` may have skipped the experiment that runs the main study.
+    main: AnalyzedStudy = context.shared.get("main") or _run_main_study(context)
     study = _run_study(context)
     seeds = [study.spec.seed]
     table = verdicts.budget_table(study)
@@ -85,103 +80,6 @@ def run_budgets(context: ExperimentContext) -> None:
     context.judge(verdicts.summarize_test_errors(study), "C5", seeds=seeds)
     context.judge(verdicts.good_shares(study, settings["easiest_goal"]), "C7", seeds=seeds)
     report_budgets(context, table)
-
-
-FASHION_METRIC = "val/classification_error"
-PILOT_SLACK = 1.1
-
-
-def check_data(context: ExperimentContext) -> None:
-    """Raise UsageError if Fashion-MNIST is unavailable."""
-    try:
-        image_task("fashion-mnist")
-    except DataMissing as error:
-        raise UsageError(f"--long needs Fashion-MNIST. {error}") from error
-
-
-def define_study(settings: Settings, name: str, goal: float | None) -> StudySpec:
-    """Define one of the ``studies``, or its pilot if there is no ``goal`` yet."""
-    own = settings["studies"][name]
-    table = {key: value for key, value in own.items() if key.startswith("workload")}
-    if goal is None:
-        return spec_from(table | settings["pilot"] | {"name": f"{name}-pilot"})
-    table["curves"] = {curve: settings["curves"][curve] for curve in own["curves"]}
-    table["goals"] = [{"metric": FASHION_METRIC, "value": goal}]
-    return spec_from(table | settings["study"] | {"name": name})
-
-
-def derive_goal(pilot: AnalyzedStudy) -> float:
-    """Derive the goal from a pilot."""
-    column = pilot.tables.metric(pilot.spec.searches()[0], FASHION_METRIC)
-    goal = PILOT_SLACK * min(float(v) for v in column.value[column.exact] if math.isfinite(v))
-    return round(goal, 1 - math.floor(math.log10(goal)))
-
-
-def run_studies(context: ExperimentContext) -> dict[str, StudySpec]:
-    """Run or resume the studies until they finish, are interrupted or reach the search limit.
-
-    Returns:
-        The studies whose goal is known.
-    """
-    directory = context.options.directory / "long"
-    specs: dict[str, StudySpec] = {}
-    with suppress(RunnersStopped):
-        for name, own in context.settings["studies"].items():
-            if own["pilot"] == name:
-                pilot = define_study(context.settings, name, None)
-                studies.run_searches(pilot, directory / pilot.name, context.stream)
-                goal = derive_goal(studies.analyze(pilot, directory / pilot.name))
-            else:
-                goal = specs[own["pilot"]].goals[0].value
-            spec = specs[name] = define_study(context.settings, name, goal)
-            before = studies.count_finished(spec, directory / name)
-            if context.remaining == 0 and before < len(spec.searches()):
-                break
-            limit = None if context.remaining is None else before + context.remaining
-            studies.run_searches(spec, directory / name, context.stream, limit)
-            if limit is not None:
-                context.remaining = max(limit - studies.count_finished(spec, directory / name), 0)
-    return specs
-
-
-def run_long(context: ExperimentContext) -> None:
-    """Run the studies and report their finished searches. C2 and C8 use only whole studies."""
-    settings = context.settings
-    batches = settings["study"]["global_batches"]
-    specs = run_studies(context)
-    main: AnalyzedStudy = context.shared["main"]
-    all_fits = dict(context.shared["fits"])  # C1 covers every study that was run.
-    sgd_fits = {"digits": main.analysis.main.fits.get(SGD)}
-    finished = 0
-    rows = []
-    for name, own in settings["studies"].items():
-        path = context.options.directory / "long" / name
-        spec = specs.get(name)
-        cells = {}
-        if spec is not None and (count := studies.count_finished(spec, path)):
-            finished += count
-            study = studies.analyze(spec, path)
-            goal = study.analysis.main
-            cells = {(cell.curve, cell.global_batch): cell for cell in goal.cells}
-            all_fits |= verdicts.list_fits(name, study)
-            if count == len(spec.searches()):
-                sgd_fits[name] = goal.fits.get(SGD)
-            draw_steps(context.figure("fashion", name=name, goal=goal.goal)[0], study)
-        for curve in own["curves"]:
-            steps = [_format_searches(cells.get((curve, batch))) for batch in batches]
-            rows.append((name, curve, spec and spec.goals[0].value, *steps))
-    context.table("long", rows, map(str, batches))
-    context.judge(all_fits, "C1", seeds=[main.spec.seed])
-    context.judge(sgd_fits, seeds=[settings["study"]["seed"]])
-    context.explain_not_run("too few usable fits")
-    total = len(rows) * len(batches) * settings["study"]["repeats"]
-    if finished < total:
-        context.unfinished = f"{finished} of {total} long searches are finished."
-
-
-def _format_searches(cell: Any) -> str:
-    found = [*map(str, cell.steps), *(f">{end}" for end in cell.censored_at)] if cell else []
-    return " ".join(found) or "-"
 
 
 _STYLES = {SGD: ("C0", "o"), HEAVY: ("C1", "^"), NESTEROV: ("C2", "s")}

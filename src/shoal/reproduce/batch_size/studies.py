@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TextIO
 
-from shoal._support.limits import available_cpus
+from shoal.reproduce.context import ExperimentContext
 from shoal.study import Space, StudySpec
 from shoal.study.analysis.boundaries import RangeLocation, recenter
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
@@ -41,14 +40,16 @@ class AnalyzedStudy:
     recentered: Mapping[Point, AnalyzedStudy] = field(default_factory=dict)
 
 
-def run_searches(spec: StudySpec, path: Path, stream: TextIO, limit: int | None = None) -> None:
+def run_searches(
+    spec: StudySpec, path: Path, context: ExperimentContext, limit: int | None = None
+) -> None:
     """Run or resume a study. An interrupted study keeps its measurements.
 
     Raises:
         RunnersStopped: It was interrupted, or ``limit`` searches are finished and others are not.
     """
     total = len(spec.searches())
-    with StudyProgressDisplay(stream) as display:
+    with StudyProgressDisplay(context.stream) as display:
 
         def look(running: Running) -> None:
             display.look(running)
@@ -57,7 +58,7 @@ def run_searches(spec: StudySpec, path: Path, stream: TextIO, limit: int | None 
                     f"Reached the --long-searches limit with {done} searches finished."
                 )
 
-        run_study(spec, path, processes=available_cpus(), confirm_seeds=0, look=look)
+        run_study(spec, path, processes=context.processes, confirm_seeds=0, look=look)
 
 
 def count_finished(spec: StudySpec, path: Path) -> int:

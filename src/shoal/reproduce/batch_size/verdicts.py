@@ -21,6 +21,7 @@ from shoal.reproduce.batch_size.studies import (
 )
 from shoal.reproduce.paper import Measurement
 from shoal.study.analysis import budgets
+from shoal.study.analysis.boundaries import INNER
 from shoal.study.analysis.budgets import Unit
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import pooled_spread
@@ -144,14 +145,36 @@ def measure_form(fits: Fits) -> Measurement:
     return {"value": "; ".join(parts), "_failures": len(failures)}
 
 
-def measure_spread(fits: Fits, workloads: int) -> Measurement:
-    """Compare the extremes of B_crit, if one optimizer has a usable fit on enough ``workloads``."""
-    critical = {name: fit.b_crit for name, fit in keep_usable(fits).items()}
-    if len(critical) < workloads:
-        return {}
-    low, *_, high = sorted(critical.values(), key=lambda found: found.value)
-    value = {f"{name} B_crit": found.value for name, found in critical.items()}
-    return value | {"_gap": high.profile.low - low.profile.high, "_ratio": high.value / low.value}
+def measure_spread(fits: Fits, needed: int, among: Sequence[str] = ()) -> Measurement:
+    """Compare the extremes of B_crit ``among`` some workloads, by default all.
+
+    At least ``needed`` of them must have a usable fit.
+    """
+    usable = keep_usable({name: fits[name] for name in among or fits})
+    if len(usable) < needed:
+        return f"{len(usable)} usable fits, but {needed} are needed"
+    first, *_, last = sorted(usable, key=lambda name: usable[name].b_crit.value)
+    low, high = usable[first].b_crit, usable[last].b_crit
+    return {
+        f"{first} B_crit": low.value,
+        f"{last} B_crit": high.value,
+        "ratio": high.value / low.value,
+        "_gap": high.profile.low - low.profile.high,
+    }
+
+
+def measure_winning_rates(positions: Mapping[str, Sequence[float]]) -> Measurement:
+    """Find the points whose best learning rate is at a boundary, or unknown.
+
+    ``positions`` has, for each point, the winning rate of each search as a fraction of its range.
+    This replaces the study's own check, which needs trials that train on after the first one wins.
+    """
+    low, high = INNER
+    outside = [
+        point for point, own in positions.items() if not own or not low <= np.median(own) <= high
+    ]
+    text = f"{len(positions)} points; at a boundary: {', '.join(outside) or 'none'}"
+    return {"value": text, "_at_boundary": len(outside)}
 
 
 def measure_momentum(study: AnalyzedStudy) -> Measurement:
