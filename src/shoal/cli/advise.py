@@ -373,7 +373,10 @@ def advise(
         )
     count_steps = recipes.plan_command_steps(spec, script, predictor)
     advice = advise_workers(predictor, step_time, local_batch, count_steps=count_steps, **limits)
-    rules = link and compare_for_study(predictor, step_time, local_batch, link, link_workers)
+    studied = None if script is None else script.command
+    rules = link and compare_for_study(
+        predictor, step_time, local_batch, link, link_workers, studied
+    )
     if rules and not link_workers:
         workers = rules.options[-1].workers
         notes.append(

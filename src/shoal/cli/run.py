@@ -34,7 +34,7 @@ from shoal.cli.torchrun import (
 )
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address
-from shoal.distributed.control.overrides import RunOverrides, parse_growth
+from shoal.distributed.control.overrides import SYNC_RULES, RunOverrides, parse_growth
 from shoal.distributed.control.security import enable_tls
 from shoal.distributed.elastic.timeouts import parse_timeouts
 from shoal.errors import UsageError
@@ -62,7 +62,7 @@ _TORCHRUN = "torchrun's options, also with underscores"
 _COMMON_OPTIONS = (
     "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
     "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule "
-    "--resume-from --scaling --local-batch"
+    "--resume-from --scaling --local-batch --sync"
 )
 _TYPED_OPTIONS = "shoal.typed_options"
 
@@ -694,6 +694,20 @@ def run(
         ),
     ] = False,
     adapt: AdaptOption = None,
+    sync: Annotated[
+        str | None,
+        typer.Option(
+            "--sync",
+            metavar="RULE[:KEY=VALUE,...]",
+            help=(
+                f"Synchronize by this rule instead of the script's: {', '.join(SYNC_RULES)}. The keys "
+                "are the rule's arguments, such as sync_every, and shoal.init's trigger, wire, lost and "
+                "shards. leader is Leader SGD, leader:trigger=total-count its asynchronous form, and "
+                "leader:groups=machine has a local leader on each machine."
+            ),
+            rich_help_panel=TRAINING_SETTINGS,
+        ),
+    ] = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -714,8 +728,11 @@ def run(
         max_steps=max_steps,
         scaling=scaling,
         adapt=adapt,
+        sync=sync,
     )
     overrides = add_batch_policy(overrides, batch_policy)
+    if sync is not None:
+        _check_sync(sync, has_advice=advice is not None or schedule is not None)
     if schedule is not None:
         overrides = _add_schedule(overrides, schedule)
 
@@ -846,6 +863,19 @@ def run(
 def _is_given(context: typer.Context, parameter: str) -> bool:
     source = context.get_parameter_source(parameter)
     return source is None or source.name != "DEFAULT"
+
+
+def _check_sync(sync: str, *, has_advice: bool) -> None:
+    """Report a wrong key or value now, since a script's set-up can take minutes."""
+    from shoal.fleet.overrides.imposed_sync import impose_sync
+    from shoal.fleet.strategies.factory import RoundOptions
+
+    rule, _ = impose_sync(sync, RoundOptions())
+    if has_advice and rule.name != "allreduce":
+        raise UsageError(
+            f"The rates of --advice and --schedule are for all-reduce, not for --sync {sync}. Omit "
+            "one of them."
+        )
 
 
 def _add_schedule(overrides: RunOverrides, schedule: Path) -> RunOverrides:

@@ -25,7 +25,7 @@ LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _NOT_FOR_RESTARTS = frozenset(
     {"--adapt", "--resume", "--replica-size", "--groups", "--group-by", "--rebalance"}
     | {"--global-batch", "--batch-growth", "--batch-policy", "--scaling", "--lr-factor"}
-    | {"--max-steps", "--schedule", "--advice"}
+    | {"--max-steps", "--schedule", "--advice", "--sync"}
 )
 
 _framework: str | None = None

@@ -35,7 +35,7 @@ from shoal._support.patches import Patch
 from shoal._support.tensors import states_equal
 from shoal._support.torch_internals import inner_schedulers_of
 from shoal.data.loaders import parse_loader
-from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun
+from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun, parse_sync
 from shoal.distributed.control.setup_client import holding_turn, read_start_position
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
@@ -944,6 +944,8 @@ def holds_batch(options: Mapping[str, Any]) -> bool:
 
 
 def _has_sync_rule(options: Mapping[str, Any]) -> bool:
+    if (imposed := RunOverrides.from_environment().sync) is not None:
+        return parse_sync(imposed)[0] != AllReduce.name
     return not isinstance(options.get("sync") or AllReduce(), AllReduce)
 
 

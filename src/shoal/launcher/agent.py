@@ -82,6 +82,7 @@ _TRAINING_OPTIONS = (
     "schedule",
     "groups",
     "adapt",
+    "sync",
 )
 
 

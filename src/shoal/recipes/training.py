@@ -16,6 +16,7 @@ from torch.utils.data import Subset, TensorDataset
 
 from shoal._support.torch_internals import has_native_bf16
 from shoal._support.user_code import wrap_user_errors
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.init import init
 from shoal.fleet.step.batch_policy import Advised
@@ -85,6 +86,11 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
         options: Further arguments for :func:`shoal.init`.
     """
     settings = recipe.settings
+    has_rule = "rule" in settings
+    if RunOverrides.from_environment().sync is not None:
+        # The recipe has chosen the model to evaluate for its own rule.
+        settings = {key: value for key, value in settings.items() if key != "evaluate_model"}
+        has_rule = True
     data, collate = select_data(workload, "train")
     local_batch = settings["local_batch"]
     micro_batch = settings.get("micro_batch", workload.micro_batch)
@@ -132,7 +138,7 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
             for epoch in fleet.epochs(settings["epochs"]):
                 run(validate_periodically(fleet.batches(data, **loading)))
                 # Replicas that differ have their final output model only after the loop.
-                is_deferred = "rule" in settings and epoch + 1 == settings["epochs"]
+                is_deferred = has_rule and epoch + 1 == settings["epochs"]
                 scores = None if is_deferred else report("val")
         scores = scores or report("val")
         if workload.test is not None:

@@ -210,7 +210,12 @@ class SimulationConfig:
 
     @property
     def group_count(self) -> int:
-        return self.rule.capabilities.groups if self.groups is None else self.groups
+        count = self.rule.capabilities.groups if self.groups is None else self.groups
+        if count == "machine":
+            raise UsageError(
+                'The rule has groups="machine". Give the number of machines as the simulation\'s groups.'
+            )
+        return count
 
     @property
     def capacity(self) -> int:

@@ -225,7 +225,8 @@ class RuleCapabilities:
         supports_groups: The rule works between the groups of ``shoal run --groups``.
         score: Which loss ranks the workers. Anything but ``"own"`` requests ``Signals.scores``.
         verify: The rule needs ``Signals.judge``.
-        groups: Number of groups that ``Exchange.group_of`` should form.
+        groups: Number of groups that ``Exchange.group_of`` should form, or ``"machine"`` for one
+            on each.
         warmup_steps: A rule with rounds exchanges gradients only in this many initial steps.
             None means every step, if the rule overrides ``reduce_gradients``.
         fragments: Number of rounds it takes to exchange the whole model.
@@ -244,7 +245,7 @@ class RuleCapabilities:
     supports_groups: bool = True
     score: ScoreName = "own"
     verify: bool = False
-    groups: int = 1
+    groups: int | Literal["machine"] = 1
     warmup_steps: int | None = None
     fragments: int = 1
     delay: int = 0

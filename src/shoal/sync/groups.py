@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import Literal
 
 from shoal.errors import UsageError
+
+GroupCount = int | Literal["machine"]
+"""A number of groups, or one for each machine that has workers at the time."""
 
 
 def even_groups(workers: int, groups: int) -> tuple[int, ...]:
@@ -27,7 +31,7 @@ def even_groups(workers: int, groups: int) -> tuple[int, ...]:
     return tuple(rank * groups // workers for rank in range(workers))
 
 
-def group_by_node(nodes: Sequence[int], groups: int) -> tuple[int, ...]:
+def group_by_node(nodes: Sequence[int], groups: GroupCount) -> tuple[int, ...]:
     """Return each rank's group, keeping the workers of a node together where possible.
 
     With as many nodes as groups, each node is a group. Otherwise group sizes differ by at most one.
@@ -37,7 +41,7 @@ def group_by_node(nodes: Sequence[int], groups: int) -> tuple[int, ...]:
         ((0, 0, 1, 0), (0, 0, 1), (0,))
     """
     known, workers = sorted(set(nodes)), len(nodes)
-    if len(known) == groups:
+    if groups == "machine" or len(known) == groups:
         return tuple(known.index(node) for node in nodes)
     count = min(groups, workers)
     order = sorted(range(workers), key=lambda rank: (nodes[rank], rank))

@@ -12,7 +12,15 @@ import torch
 from torch import Size, Tensor
 
 from shoal.errors import UsageError
-from shoal.scaling.checks import boolean, check_choice, check_multiple, choice, fraction, integer
+from shoal.scaling.checks import (
+    boolean,
+    check_choice,
+    check_multiple,
+    choice,
+    fraction,
+    integer,
+    whole_number,
+)
 from shoal.sync.base import (
     Event,
     Exchange,
@@ -81,7 +89,8 @@ class Leader(ScoringRule[LeaderState]):
             rate. The paper's penalty weight is pull / lr; see :func:`~shoal.sync.pulling.pull_scalings`.
             At 0, no weights are sent.
         global_pull: The same fraction for the global leader.
-        groups: Number of groups, >= 1, capped at the number of workers.
+        groups: Number of groups, >= 1, capped at the number of workers. ``"machine"`` makes the workers
+            of each machine a group, which is the paper's setting with several leaders.
         score: The loss that ranks workers: their ``"own"`` recent training losses, or the loss on a
             shared ``"probe"`` or ``"held_out"`` set. ``"auto"`` uses a probe set if there is one, and
             requires one with fixed shards.
@@ -126,7 +135,7 @@ class Leader(ScoringRule[LeaderState]):
     global_sync_every: int | None = integer(None)
     pull: float = fraction(0.1)
     global_pull: float = fraction(0.1)
-    groups: int = integer(1)
+    groups: int | Literal["machine"] = 1
     score: ScoreName = choice(*SCORES)
     window: int = integer(10)
     verify: bool = boolean(False)
@@ -142,6 +151,12 @@ class Leader(ScoringRule[LeaderState]):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if isinstance(self.groups, str) and self.groups != "machine":
+            raise UsageError(
+                f'Leader expects groups to be a number or "machine", got {self.groups!r}.'
+            )
+        if self.groups != "machine":
+            whole_number("Leader", "groups", self.groups, at_least=1)
         if self.output is not None:
             check_choice("Leader", "output", self.output, choices=("leader", "mean", "near", "own"))
         if (every := self.global_sync_every) is not None:
@@ -173,7 +188,7 @@ class Leader(ScoringRule[LeaderState]):
             UsageError: The exchange has a different number of groups.
         """
         found = len(set(exchange.group_of))
-        if found != min(self.groups, exchange.workers):
+        if self.groups != "machine" and found != min(self.groups, exchange.workers):
             raise UsageError(
                 f"The rule expects {self.groups} groups, but the workers form {found}. Regroup them or "
                 f"use Leader(groups={found})."

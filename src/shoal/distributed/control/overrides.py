@@ -14,6 +14,26 @@ from shoal.errors import UsageError
 
 OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
 SCALING_RULES = ("auto", "dynamic", "square_root", "linear", "unscaled")
+# The names of ``shoal.sync.RULES``. Importing that would load torch for every command.
+SYNC_RULES = (
+    "allreduce",
+    "leader",
+    "leader_gated",
+    "diloco",
+    "sparse_loco",
+    "local_sgd",
+    "slowmo",
+    "bmuf",
+    "easgd",
+    "eamsgd",
+    "downpour",
+    "lookahead",
+    "sgp",
+    "powersgd",
+    "independent",
+)
+# No checkpoint depends on these keys of ``--sync``.
+_CHANGEABLE_SYNC_KEYS = ("trigger", "lost", "output")
 FRAMEWORKS = ("transformers", "lightning")
 
 
@@ -40,6 +60,7 @@ class RunOverrides:
         end_step: end the run after that step, as ``fleet.stop()`` does. Schedules keep their length.
         goal, predicted_steps: what advice expects of the run. The launcher reports whether it held.
         adapt: the framework whose trainers get shoal's adapter, although the script does not ask for it.
+        sync: ``RULE[:KEY=VALUE,...]``, in place of the script's sync rule and trigger; see :func:`parse_sync`.
     """
 
     global_batch: int | None = None
@@ -59,6 +80,7 @@ class RunOverrides:
     goal: str | None = None
     predicted_steps: int | None = None
     adapt: str | None = None
+    sync: str | None = None
 
     def __post_init__(self) -> None:
         for name in ("global_batch", "max_steps", "epoch_steps", "stop_step"):
@@ -72,6 +94,8 @@ class RunOverrides:
             check_growth(self.global_batch, self.batch_growth)
         if self.scaling is not None:
             parse_scaling(self.scaling)
+        if self.sync is not None:
+            parse_sync(self.sync)
         if self.schedule is not None and self.scaling not in (None, "unscaled"):
             raise UsageError(
                 f"--scaling {self.scaling} cannot change the rates of --schedule or --advice, which are "
@@ -128,6 +152,41 @@ def parse_scaling(text: str) -> tuple[str, int | None]:
             f"learning rate is tuned for, as in {name}:256."
         )
     return name, int(batch) if colon else None
+
+
+def parse_sync(text: str) -> tuple[str, dict[str, str]]:
+    """Split ``--sync`` into the rule's name and its settings. Names and keys may have dashes.
+
+    Example:
+        >>> parse_sync("diloco"), parse_sync("leader-gated:sync-every=32,wire=bf16")
+        (('diloco', {}), ('leader_gated', {'sync_every': '32', 'wire': 'bf16'}))
+    """
+    given, colon, rest = text.partition(":")
+    name = given.strip().lower().replace("-", "_")
+    if name not in SYNC_RULES:
+        raise UsageError(f"--sync {given} is no rule. {suggest(name, SYNC_RULES)}")
+    settings: dict[str, str] = {}
+    for item in rest.split(",") if colon else ():
+        key, _, value = (part.strip() for part in item.partition("="))
+        key = key.replace("-", "_")
+        if not key or not value:
+            raise UsageError(
+                f"--sync {text} is invalid. After the colon, give KEY=VALUE with commas between them, "
+                "as in leader:sync_every=32,trigger=background."
+            )
+        if key in settings:
+            raise UsageError(f"--sync {text} gives {key} twice. Omit one of them.")
+        settings[key] = value
+    return name, settings
+
+
+def can_resume_sync(earlier: str | None, given: str) -> bool:
+    """Whether a run that has the ``earlier`` ``--sync``, or none, can continue with the ``given`` one."""
+    if earlier is None:
+        return False
+    (name, settings), (given_name, given_settings) = parse_sync(earlier), parse_sync(given)
+    keys = {*settings, *given_settings}.difference(_CHANGEABLE_SYNC_KEYS)
+    return name == given_name and all(settings.get(key) == given_settings.get(key) for key in keys)
 
 
 def parse_growth(text: str) -> tuple[float, ...]:

@@ -31,6 +31,7 @@ from shoal.fleet.training_step import StepState, TrainingStep
 
 _log = logging.getLogger(__name__)
 
+_IS_ENABLED = "shoal.init_process_group()"
 _COMBINING = ("all_", "reduce", "gather")
 
 SetupGather = Callable[[bytes], Sequence[bytes | None]]
@@ -165,7 +166,11 @@ class FleetPeers:
             executor.add_collectives(
                 StepCollectives(executor.world, self.session.device, executor.on_wait)
             )
-        self.session.worker_state.settings["shoal.init_process_group()"] = True
+        self.session.worker_state.settings[_IS_ENABLED] = True
+
+    @property
+    def is_enabled(self) -> bool:
+        return _IS_ENABLED in self.session.worker_state.settings
 
     def warn_about_scope(self) -> None:
         """Warn if ``torch.distributed`` will not cover all workers of the run."""
@@ -382,7 +387,7 @@ class FleetPeers:
         if not call.startswith(("all_reduce", "reduce(")):
             raise UsageError(
                 f"Cannot call {call} inside an epoch under this sync rule, whose workers do not step "
-                "together. Call it after the loop over fleet.batches(), or use sync=AllReduce()."
+                "together. Call it after the loop over fleet.batches(), or use all-reduce."
             )
         _log.warning(
             "Workers do not step together under this sync rule, so inside an epoch %s at %s "

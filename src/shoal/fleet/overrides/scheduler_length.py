@@ -304,7 +304,7 @@ class ScheduleLengthCheck:
     def _check_unknown(self, scheduler: Any, pace: float, share: Fraction, plan: StepPlan) -> None:
         """Compare a scheduler's steps with those that it would have had at the run's first batch."""
         session, batch = self._session, plan.global_batch
-        rates, first_batch = session.executor.rates, session.executor.scaling.first_batch
+        rates, first_batch = session.executor.rates, self._find_first_batch()
         # A script that passes a share of the epochs to step() has left a float.
         counts_steps = pace > 0 and isinstance(scheduler.last_epoch, int)
         is_replaced = rates.clock or rates.imposed or session.length.growth
@@ -323,6 +323,14 @@ class ScheduleLengthCheck:
             self._suspects[scheduler] = planned, problem, sum(rates.unscaled())
         elif _depends_on_length(scheduler.lr_lambdas, planned, final):
             self._warn(scheduler, planned, problem, plan)
+
+    def _find_first_batch(self) -> int | None:
+        """Return the run's first global batch. Under a sync rule, the scaling rule sees only a share."""
+        session = self._session
+        scaling, source = session.executor.scaling, session.epochs.source
+        if session.steps.are_local and scaling.first_step is not None and source is not None:
+            return source.batching.global_batch(scaling.first_step.workers)
+        return scaling.first_batch
 
     def _check_suspects(self, plan: StepPlan) -> None:
         epoch = self._session.progress.completed_epochs
@@ -356,7 +364,7 @@ class ScheduleLengthCheck:
     def _name_hold_option(self, plan: StepPlan) -> str:
         """Return the option that would have kept the number of steps, if a resize has changed it."""
         session, source = self._session, self._session.epochs.source
-        first_batch = session.executor.scaling.first_batch or plan.global_batch
+        first_batch = self._find_first_batch() or plan.global_batch
         if source is None or session.length.growth or first_batch == plan.global_batch:
             return ""
         return name_hold_option(session, source, first_batch, is_launched=is_started_by_shoal())

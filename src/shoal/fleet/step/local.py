@@ -123,6 +123,12 @@ class LocalStepExecutor(StepExecutor):
         self._roll_back(is_retried=skipped is None)
         return skipped
 
+    def _count_accumulated(self, samples: int) -> None:
+        """``samples`` are those of all workers, and the scaling rule sees only this update's."""
+        super()._count_accumulated(
+            samples * self.effective_batch // self._attempt.plan.global_batch
+        )
+
     @property
     def _may_defer_loss(self) -> bool:
         return self.reduce is None  # Peers would receive the gradients of a non-finite loss.
@@ -160,4 +166,5 @@ class LocalStepExecutor(StepExecutor):
             multiplier=multiplier,
             ramp_end=None,
             parent_row=parent_row,
+            awaits_update=self._attempt.awaits_update,
         )

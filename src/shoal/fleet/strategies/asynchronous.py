@@ -148,7 +148,7 @@ class AsyncStrategy(PeriodicStrategy):
             batches = list(islice(self._free_batches(), count))
             return FreeList(Coverage.of(batches), batches)
         if source.reader.settings.is_stream:
-            steps = min(steps, _STREAM_PERIODS * self._period)
+            steps = min(steps, _STREAM_PERIODS * self._period * self._steps_per_update)
         return FreeList(
             ledger.free.slice(0, source.count_next(steps * self._global_batch, workers))
         )
@@ -177,7 +177,7 @@ class AsyncStrategy(PeriodicStrategy):
             size=size,
             micro_batch=batching.micro_batch,
             workers=workers,
-            period=self._period,
+            period=self._period * self._steps_per_update,
             timeout_seconds=self._elastic.timing.patience_seconds,
         )
 
@@ -208,14 +208,27 @@ class AsyncStrategy(PeriodicStrategy):
         """Reduce no gradients, because that needs all workers."""
 
     def _end_period_early(self, lease: WorkerLease) -> bool:
-        return False  # _after_update looks for a request after every step
+        return False  # _after_step looks for a request after every update
 
-    def _after_update(self, lease: WorkerLease, drawn: Coverage) -> None:
-        rounds = self.rounds
+    def _after_step(self, lease: WorkerLease, drawn: Coverage, *, has_update: bool) -> None:
         self._drawn_samples += drawn.size
         if self._discards:
             self._pending |= drawn
         self._store.record_drawn(self._drawn_samples, self._pending)
+        is_due = has_update and self._after_update()
+        # Checked after every update, so that the first worker to arrive waits for one at most.
+        if has_update and self._elastic.is_sync_point_requested:
+            self._call_sync_point()
+        elif self._leases is not None and self.lease is lease:  # unless a failover has replaced it
+            self._leases.prefetch(lease)
+            if lease.is_over:
+                self._take_lease()
+        if is_due:
+            self._schedule_checkpoint()
+
+    def _after_update(self) -> bool:
+        """Apply what has arrived, and run this worker's round if its period is over. Return whether."""
+        rounds = self.rounds
         self._record(self._own.apply_arrived())
         has_rounds = rounds.rule.period is not None
         is_due = rounds.is_due if has_rounds else rounds.steps % self._period == 0
@@ -233,15 +246,7 @@ class AsyncStrategy(PeriodicStrategy):
             # Schedules follow the fleet's sample count. A lone worker's estimate is already exact.
             if len(self._members) > 1:
                 self.executor.clock.correct(self.progress.cursor + self._store.drawn)
-        # Checked after every step, so that the first worker to arrive waits one step at most.
-        if self._elastic.is_sync_point_requested:
-            self._call_sync_point()
-        elif self._leases is not None and self.lease is lease:  # unless a failover has replaced it
-            self._leases.prefetch(lease)
-            if lease.is_over:
-                self._take_lease()
-        if is_due:
-            self._schedule_checkpoint()
+        return is_due
 
     def _call_sync_point(self) -> None:
         self._catch_up()

@@ -106,6 +106,14 @@ class SyncStrategy(ABC):
     def end_step(self, *, checkpoint: bool) -> None:
         """Run what has to follow the user's loop body: a catch-up, and a checkpoint if allowed."""
 
+    @property
+    def has_equal_step_counts(self) -> bool:
+        """Whether all workers make every step. Otherwise a sync point raises the count to the fastest's."""
+        return True
+
+    def end_batches(self) -> None:  # noqa: B027
+        """Prepare the user's module for the script's code between two epochs. All workers call it."""
+
     @abstractmethod
     def stop(self, point: StopPoint) -> None:
         """Stop training on all workers."""

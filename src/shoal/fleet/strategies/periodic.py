@@ -8,6 +8,10 @@ that reduces gradients, every step has a sync point between backward and the upd
 A stop or a leave does not wait for a distant round. Its worker calls the peers through the supervisor,
 and all run the round early, so that the checkpoint or the survivors have every worker's updates.
 
+A plain loop differs in three ways. The rule counts its updates instead of its batches
+(:mod:`shoal.fleet.sync.rounds.accumulation`). A round follows the loop body, which may step more optimizers.
+And between epochs, where the script validates and saves its module, that module holds the output model.
+
 Invariant: workers with the same lineage have the same progress and the same ledger.
 
 A sync point starts with a quorum that all-gathers each worker's ``WorkerReport`` and ``ReplicaReport``
@@ -51,6 +55,7 @@ from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 from shoal.fleet.strategies.deferred_leave import DeferredLeave
 from shoal.fleet.sync.rounds.accounts import SampleAccounts
+from shoal.fleet.sync.rounds.accumulation import Accumulation, Update
 from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.fleet.sync.rounds.events import (
     log_default_output,
@@ -126,6 +131,10 @@ class PeriodicStrategy(SyncStrategy):
         self._checkpoint_due = False
         self._has_compared_data = False
         self._has_used_center = False
+        self._accumulation = Accumulation()
+        self._shared_accumulation = 0  # the largest that the latest sync point has reported
+        self._continues_update = False  # whether the rule has already begun the next batch's step
+        self._after_body: Callable[[], None] | None = None
         rounds.trains_on = self._trains_on
         session.settings["sync"] = repr(rounds.rule)
         session.worker_state.register(STATE_KEY, self)
@@ -153,6 +162,8 @@ class PeriodicStrategy(SyncStrategy):
         self.rounds.load_state_dict(state_dict["rounds"])
         self.accounts.load_state_dict(state_dict)
         self.lease = None
+        self._accumulation.close()
+        self._continues_update = False
         if state_dict["served"] is not None:
             self.outputs.load_state_dict(state_dict["served"])
         self.outputs.load_final_state(state_dict.get("final"))
@@ -160,6 +171,21 @@ class PeriodicStrategy(SyncStrategy):
         self._round_workers = int(state_dict.get("round_workers", 0))
 
     # Steps
+
+    @property
+    def has_equal_step_counts(self) -> bool:
+        return self._trigger.name == "fixed"
+
+    @property
+    def _is_plain(self) -> bool:
+        """Whether the script calls its optimizer itself. A worker that has had no batch asks its peers."""
+        return self.executor.reducer.keeps_gradients or self._shared_accumulation > 0
+
+    def start_epoch(self, source: BatchSource) -> bool:
+        self.session.worker_state.overlay.remove()
+        if self._accumulation.is_open:  # The script may have applied it after the last epoch.
+            self._observe_outside_step(self._accumulation.close())
+        return super().start_epoch(source)
 
     def _set_source(self, source: BatchSource) -> None:
         super()._set_source(source)
@@ -196,7 +222,8 @@ class PeriodicStrategy(SyncStrategy):
         except ResumableStop:
             session.checkpoint_before_stop()
             raise
-        self.rounds.before_step()
+        if not self._continues_update:
+            self.rounds.before_step()
         self.executor.scaling.begin_step(self.executor.effective_batch)
         session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
         return self._open_step(lease)
@@ -246,11 +273,23 @@ class PeriodicStrategy(SyncStrategy):
         if last is None and session.member.is_writer:
             log_pull(session.recorder, self.rounds, lr=step.lr, step=self.progress.step)
         drawn = Coverage.of(step.plan.micro_batches)
-        self._count_step(lr=step.lr, loss=step.loss, drawn=drawn, has_loss=bool(step.weight))
+        self._count_step(
+            lr=step.lr,
+            loss=step.loss,
+            drawn=drawn,
+            has_loss=bool(step.weight),
+            has_update=not step.awaits_update,
+        )
         return True
 
     def _count_step(
-        self, *, lr: float, loss: float, drawn: Coverage = EMPTY, has_loss: bool = False
+        self,
+        *,
+        lr: float,
+        loss: float,
+        drawn: Coverage = EMPTY,
+        has_loss: bool = False,
+        has_update: bool = False,
     ) -> None:
         lease = self.lease
         assert lease is not None
@@ -259,15 +298,40 @@ class PeriodicStrategy(SyncStrategy):
         if samples:
             self._finite_losses.add(math.isfinite(loss))
         self.rounds.coverage |= drawn
-        self.rounds.observe(lr=lr, loss=loss, samples=samples)
-        self._after_update(lease, drawn)
-        self.session.steps.report("compute")
+        # A rule that reduces gradients counts every batch, since an idle worker sees no update.
+        is_own_plain_step = self._is_plain and self.executor.reduce is None
+        update = Update(loss, samples)
+        if is_own_plain_step:
+            update = self._accumulation.add(loss=loss, samples=samples, has_update=has_update)
+        self._continues_update = update is None
+        if update is not None:
+            self.rounds.observe(lr=lr, loss=update.loss, samples=update.samples)
+        self._after_body = partial(self._after_step, lease, drawn, has_update=update is not None)
+        if not is_own_plain_step:
+            self._finish_step()
 
-    def _after_update(self, lease: WorkerLease, drawn: Coverage) -> None:
+    def _finish_step(self) -> None:
+        """Run what the last step has left to do, if anything."""
+        after_body, self._after_body = self._after_body, None
+        if after_body is not None:
+            after_body()
+            self.session.steps.report("compute")
+
+    def _observe_outside_step(self, update: Update) -> None:
+        """Let the rule count a step that the fleet has not made."""
+        rounds = self.rounds
+        if not self._continues_update:
+            rounds.before_step()
+        self._continues_update = False
+        rounds.observe(lr=rounds.score.signals.lr, loss=update.loss, samples=update.samples)
+        if not rounds.is_due:
+            rounds.rest()
+
+    def _after_step(self, lease: WorkerLease, drawn: Coverage, *, has_update: bool) -> None:
         """Run the round or sync point that the step has made due."""
         self._trigger.stepped(self.rounds, is_over=lease.is_over)
-        is_due = self._trigger.is_reached(self.rounds)
-        if not is_due:
+        is_due = has_update and self._trigger.is_reached(self.rounds)
+        if has_update and not is_due:
             self.rounds.rest()
         if self.executor.reduce is None:
             if is_due or lease.is_over:
@@ -291,6 +355,7 @@ class PeriodicStrategy(SyncStrategy):
         self.executor.abort_locally()
 
     def end_step(self, *, checkpoint: bool) -> None:
+        self._finish_step()
         self._catch_up()
         self.session.rank_state.publish(Place.STEP_END)
         is_due = self._checkpoint_due
@@ -336,6 +401,7 @@ class PeriodicStrategy(SyncStrategy):
         """
         session = self.session
         rounds = self.rounds
+        session.worker_state.overlay.remove()  # A sync point works on the replicas.
         while True:
             self._has_run_round = False
             try:
@@ -402,6 +468,7 @@ class PeriodicStrategy(SyncStrategy):
             diverged=self._finite_losses == {False},
             is_stale=self._is_stale,
             has_loop_state=session.worker_state.has_loop_state or self.rounds.reduces,
+            accumulation=self._accumulation.length if self._is_plain else 0,
             data_label=label if checksum else "",
             data_checksum=checksum,
             data_fingerprint=self._source.check.own
@@ -420,6 +487,8 @@ class PeriodicStrategy(SyncStrategy):
     def _on_quorum(self, exchange: FleetExchange) -> None:
         """Called in every sync point, once all members have arrived."""
         self._merged = EMPTY
+        self._shared_accumulation = max((one.accumulation for one in self._reports), default=0)
+        self._accumulation.length = max(self._accumulation.length, self._shared_accumulation)
         is_leaving = self.session.member.lifecycle is Lifecycle.LEAVING
         if is_leaving and any(report.kind == "output" for report in self._reports):
             raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
@@ -442,6 +511,10 @@ class PeriodicStrategy(SyncStrategy):
         membership = self.quorum.membership
         self.quorum.check_losses(step=self.progress.step)
         since = [report.since for report in exchange.known.values()]
+        if self._shared_accumulation > 1 and self.has_equal_step_counts:
+            # A worker without a batch has missed its peers' update. All must find the same steps left.
+            for _ in range(max(since) - rounds.since):
+                self._observe_outside_step(Update())
         # Workers that were cut short have made different numbers of steps. A round aligns them again.
         is_early = any(report.is_early for report in self._reports) and any(since)
         is_early &= exchange.workers > 1 and self._can_run_early
@@ -489,7 +562,7 @@ class PeriodicStrategy(SyncStrategy):
             return
         stale = {name for name, report in known.items() if report.is_stale}
         behind: set[str] = set()
-        if self._trigger.name == "fixed":  # a worker that came early skips to its peers' step
+        if self.has_equal_step_counts:  # a worker that came early skips to its peers' step
             # Not progress.step, which is one ahead of the reports under a rule that reduces gradients.
             newest = max(report.step for report in self._reports)
             behind = {name for name, report in known.items() if report.step < newest}
@@ -540,7 +613,7 @@ class PeriodicStrategy(SyncStrategy):
                 is_awaited
                 and not session.steps.in_step
                 and self.lease
-                and self._trigger.name == "fixed"
+                and self.has_equal_step_counts
             ):
                 # This worker did not run that step's code. If it trained on, its peers would skip steps.
                 self.lease.steps = self.lease.done
@@ -642,12 +715,18 @@ class PeriodicStrategy(SyncStrategy):
         self._reported_workers = quorum.membership.workers
         self._checkpoint_due = quorum.is_checkpoint_due and self.session.member.is_writer
 
+    @property
+    def _steps_per_update(self) -> int:
+        """The same on all workers, which divide the samples by it."""
+        return 1 if self.rounds.reduces else max(1, self._shared_accumulation)
+
     def _split_samples(self) -> LeaseSplit:
         source = self._source
         ledger = self.accounts.ledger
         staying = self.quorum.staying
         assert ledger is not None
-        steps = min(self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS), source.steps_left)
+        updates = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
+        steps = min(updates * self._steps_per_update, source.steps_left)
         if self._shards is None:
             return split_free(source, ledger.late | ledger.free, steps=steps, workers=len(staying))
         batching = source.batching
@@ -690,7 +769,7 @@ class PeriodicStrategy(SyncStrategy):
         is_finite = bool(torch.isfinite(reduced).all())
         if self.executor.loss_scale is not None:
             self.executor.overflowed = not is_finite
-        elif not is_finite:
+        elif not (is_finite or self.executor.has_script_scaler):
             raise DivergedError(
                 f"A worker's gradients are not finite at step {self.progress.step}. All workers stopped "
                 "before the update. Resume from the last checkpoint with a smaller lr and keep_lr=False."
@@ -728,6 +807,22 @@ class PeriodicStrategy(SyncStrategy):
                 self._exchange_output(wanted)
         return self.outputs.current_model(wanted)
 
+    def end_batches(self) -> None:
+        """Show a plain loop the output model, until its next batch or sync point."""
+        session = self.session
+        if not self._is_plain or session.member.has_left:
+            return
+        if not (
+            self.rounds.reduces or session.member.is_alone
+        ):  # Otherwise all replicas are equal.
+            self.output_model(self.rounds.default_output, exchange=True)
+        self._show_output()
+
+    def _show_output(self) -> None:
+        self.outputs.show()
+        if self._is_plain:  # Its own saves may refuse parameters that share one storage.
+            self.rounds.flat.release()
+
     def _trains_on(self) -> bool:
         session, progress = self.session, self.progress
         if (
@@ -762,6 +857,7 @@ class PeriodicStrategy(SyncStrategy):
         """Wait at the next sync point for an output model."""
         if self.rounds.reduces:
             return self.executor.model  # replicas are equal
+        self._finish_step()
         has_steps = not (self.session.epochs.is_over or self.progress.stopped or self.world.left)
         self._catch_up(evaluates=has_steps)
         if has_steps:
@@ -812,10 +908,11 @@ class PeriodicStrategy(SyncStrategy):
 
     def _leave_at_sync_point(self) -> None:
         self.session.member.begin_leave()
+        self.session.worker_state.overlay.remove()
         if not self.world.left and self.session.epochs.source is not None:
             self._synchronize()
         self.session.member.end_membership()
-        self.outputs.show()
+        self._show_output()
 
     def finalize(self) -> None:
         exchange_all = partial(self.outputs.exchange_models, list_outputs(self.rounds.rule))
@@ -832,7 +929,7 @@ class PeriodicStrategy(SyncStrategy):
         if self.session.member.is_writer and self.membership.workers > 1:
             log_default_output(recorder, self.rounds)
         self._end_sync_point()
-        self.outputs.show()
+        self._show_output()
 
     def close(self) -> None:
         self._deferred_leave.cancel()

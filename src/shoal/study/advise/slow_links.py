@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import math
 import re
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,12 +22,16 @@ import torch
 from shoal.check.doctor.run_config import get_section
 from shoal.errors import UsageError
 from shoal.launcher.outputs.noise_scale import TOO_SHORT, predict_step_ratio
+from shoal.launcher.rundir import read_events
+from shoal.launcher.worker import module_main
+from shoal.recipes.config import WORKER_SCRIPT
 from shoal.report.run import RunData, as_list, find_run, load_run, to_float
 from shoal.report.tables import Column, Table
 from shoal.simulation.network import LinkClass
 from shoal.study.advise.advice import format_duration, format_number, format_verdict
 from shoal.study.advise.step_time import StepTime, parse_link
 from shoal.study.advise.steps import InconclusiveStudyError, StepsPredictor
+from shoal.study.studied_script import ScriptCommand
 from shoal.sync.base import Signals
 from shoal.sync.registry import RULES, by_name
 from shoal.sync.stacked import Stacked
@@ -39,6 +45,7 @@ DEFAULT_WORKERS = 4
 MAX_WORKERS = 1024
 _FEWEST_ROUNDS = 4
 _PROBE_ELEMENTS = 4096
+_ANY_SCRIPT = ("train.py",)
 _NEXT_STEP = (
     "To measure a rule, run the script with it on this many workers at two periods, on any link. "
     "Then pass an all-reduce or one-worker run of the same length to `shoal advise`, with --link and "
@@ -66,11 +73,16 @@ class RuleOption:
 
 @dataclass(frozen=True, kw_only=True)
 class LinkAdvice:
-    """The options for a link, one worker first and all-reduce second, with the verdict."""
+    """The options for a link, one worker first and all-reduce second, with the verdict.
+
+    Attributes:
+        command: Trains with the fastest of the rules that have rounds.
+    """
 
     headline: str
     options: list[RuleOption]
     notes: list[str]
+    command: str
 
 
 def model_round(
@@ -128,6 +140,7 @@ def compare_rules(
     alone_steps: float,
     alone_seconds: float,
     runs: Mapping[str, Sequence[tuple[int, float]]] | None = None,
+    program: Sequence[str] = _ANY_SCRIPT,
 ) -> LinkAdvice:
     """Model the time to one loss for each way to train.
 
@@ -137,6 +150,7 @@ def compare_rules(
         steps: Those that all-reduce needs on ``workers``.
         alone_steps, alone_seconds: What one worker needs.
         runs: The (period, steps) of runs on ``workers``, by rule. Their rules are listed too.
+        program: The end of the user's ``shoal run`` command.
     """
     if not 2 <= workers <= MAX_WORKERS:
         raise UsageError(f"Rules are compared on 2 to {MAX_WORKERS} workers, got {workers}.")
@@ -176,7 +190,14 @@ def compare_rules(
             f'"At least" assumes all-reduce\'s steps, which a rule rarely achieves. Its rounds then '
             f"add {ROUND_SHARE:.0%} to the time, unless that leaves fewer than {_FEWEST_ROUNDS} of them."
         )
-    return LinkAdvice(headline=f"Over {link}, {_judge(options)}", options=options, notes=notes)
+    fastest = min(options[2:], key=lambda option: option.seconds)
+    sync = f"{fastest.rule}:sync_every={fastest.period}"
+    return LinkAdvice(
+        headline=f"Over {link}, {_judge(options)}",
+        options=options,
+        notes=notes,
+        command=shlex.join(["shoal", "run", "--workers", str(workers), "--sync", sync, *program]),
+    )
 
 
 def _judge(options: Sequence[RuleOption]) -> str:
@@ -210,7 +231,8 @@ def format_rules(advice: LinkAdvice) -> list[str]:
             "modeled time", lambda o: "at least " * o.is_lower_bound + format_duration(o.seconds)
         ),
     ]
-    return format_verdict(advice.headline, [], Table(advice.options, columns), advice.notes)
+    lines = format_verdict(advice.headline, [], Table(advice.options, columns), advice.notes)
+    return [*lines, "", "To train with the fastest rule:", f"  {advice.command}"]
 
 
 def count_steps_to_common_loss(
@@ -245,6 +267,7 @@ def compare_for_study(
     local_batch: int,
     link: str,
     workers: int | None,
+    script: ScriptCommand | None = None,
 ) -> LinkAdvice | None:
     """Compare the rules on ``workers``. Without that count, do so only if the link is slow."""
     model_bytes = step_time.transfer_seconds * parse_link(link).bytes_per_second
@@ -267,6 +290,7 @@ def compare_for_study(
         steps=predictor.predict_steps(count * local_batch),
         alone_steps=alone_steps,
         alone_seconds=alone_steps * step_time.compute_seconds * smallest / local_batch,
+        program=_ANY_SCRIPT if script is None else script.words,
     )
     advice.notes.append("These steps and times end at the goal, without the command's margin.")
     advice.notes.append(_NEXT_STEP)
@@ -324,6 +348,7 @@ def compare_for_run(
         alone_steps=steps,
         alone_seconds=steps * seconds * own,  # It accumulates the run's global batch.
         runs=runs,
+        program=_read_program(run),
     )
     source = " Those of all-reduce come from the gradient noise, and need a retuned learning rate."
     advice.notes.append(f"The steps are to {goal}.{source * (workers != own)}")
@@ -337,6 +362,21 @@ def compare_for_run(
     return advice
 
 
+def _read_program(run: RunData) -> Sequence[str]:
+    """Return the end of the ``shoal run`` command that has started a run."""
+    _, *command = as_list(run.config.get("command")) or [None]
+    if not command:  # The script ran without a launcher.
+        return _ANY_SCRIPT
+    runner = Path(str(command[0])).parts[-2:]
+    is_module = runner == Path(module_main.__file__).parts[-2:]
+    if is_module or runner == WORKER_SCRIPT.parts[-2:]:
+        del command[0]
+    starts: list[Any] = [row for row in read_events(run.directory) if "overrides" in row]
+    adapt = starts[-1]["overrides"].get("adapt") if starts else None
+    path, *arguments = map(str, command)
+    return ScriptCommand(path, tuple(arguments), is_module, adapt).words
+
+
 def _read_rule(other: RunData, workers: int, run: RunData) -> tuple[str, int]:
     """Return the rule and the period of a run of ``--compare``."""
     names = {rule.__name__: name for name, rule in RULES.items()}
@@ -344,7 +384,7 @@ def _read_rule(other: RunData, workers: int, run: RunData) -> tuple[str, int]:
     if match is None or match[1] not in names:
         raise UsageError(
             f"{other.directory} records no built-in sync rule with a period. Pass --compare a run "
-            "with one, such as sync=shoal.sync.DiLoCo(sync_every=64)."
+            "with one, such as --sync diloco:sync_every=64."
         )
     if set(other.steps.workers) != {workers}:
         raise UsageError(

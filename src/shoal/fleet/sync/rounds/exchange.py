@@ -28,7 +28,7 @@ from shoal.fleet.sync.rounds.parameter_server import ParameterServer, Synchronou
 from shoal.fleet.sync.rounds.score import UNKNOWN
 from shoal.fleet.sync.rounds.transport import BroadcastTransport
 from shoal.sync.asynchronous import AsyncExchange
-from shoal.sync.groups import group_by_node
+from shoal.sync.groups import GroupCount, group_by_node
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, order_by_node
 from shoal.sync.wire import Wire
 
@@ -92,7 +92,7 @@ class FleetExchange:
         wire: Wire,
         traffic: TrafficLog,
         key: str,
-        groups: int = 1,
+        groups: GroupCount = 1,
         number: Callable[[str], int] = worker_number,
     ) -> None:
         membership = sync_point.membership

@@ -108,6 +108,7 @@ class WorkerReport(Message):
         diverged: Whether none of its losses since the last sync point was finite.
         is_stale: Whether it has missed a run of the loop body.
         has_loop_state: Whether that matters, because the body changes registered objects.
+        accumulation: In a plain loop, the batches of an update. Otherwise 0.
         data_label, data_checksum: What it last read. Equal labels must have equal checksums.
         data_fingerprint: That of its data set, until the first sync point after a step.
         drawn, returned: Under ``lost="discard"``, positions that some worker may have drawn, and those
@@ -128,6 +129,7 @@ class WorkerReport(Message):
     diverged: bool = False
     is_stale: bool = False
     has_loop_state: bool = False
+    accumulation: int = 0
     data_label: str = ""
     data_checksum: int = 0
     data_fingerprint: str = ""

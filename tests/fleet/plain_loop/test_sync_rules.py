@@ -1,0 +1,106 @@
+"""Plain loops under sync rules. The oracles are ``fleet.backward``, and the rules in plain PyTorch."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+from torch import nn
+
+from tests.fleet.plain_loop import rule_worker
+from tests.fleet.plain_loop.rule_worker import CASES, EPOCHS, PAIRS, PERIOD, flatten
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("rules")
+    options = ["--workers", "2:2", "--no-report", "--max-restarts", "0", "--run-dir", "run"]
+    command = [sys.executable, "-m", "shoal", "run", *options, rule_worker.__file__, "."]
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=400)
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+    return {
+        name: [torch.load(directory / f"{name}-{rank}.pt") for rank in range(2)] for name in CASES
+    }
+
+
+@pytest.mark.parametrize("name", PAIRS)
+def test_a_plain_loop_ends_with_the_weights_of_fleet_backward(results, name):
+    for plain, explicit in zip(results[f"{name}-plain"], results[f"{name}-explicit"], strict=True):
+        assert plain["batches"] == explicit["batches"]
+        assert torch.equal(plain["weights"], explicit["weights"])
+        assert not torch.equal(plain["weights"], flatten(rule_worker.create_model()))
+
+
+@pytest.mark.parametrize("name", PAIRS)
+def test_between_epochs_its_module_is_the_model_that_fleet_evaluate_uses(results, name):
+    for plain, explicit in zip(results[f"{name}-plain"], results[f"{name}-explicit"], strict=True):
+        assert len(plain["between_epochs"]) == EPOCHS
+        torch.testing.assert_close(plain["between_epochs"], explicit["evaluated"], rtol=0, atol=0)
+
+
+def replay(case, batches_by_worker):
+    """Train the workers' batches by the papers' equations, and return the output model."""
+    data = rule_worker.create_data(case.samples)
+    models = [rule_worker.create_model() for _ in batches_by_worker]
+    optimizers = [rule_worker.create_optimizers(model, 1)[0] for model in models]
+    schedulers = [rule_worker.create_scheduler(optimizer) for optimizer in optimizers]
+    losses = [[] for _ in models]
+    center = flatten(models[0]).requires_grad_()
+    outer = torch.optim.SGD([center], lr=0.7, momentum=0.9, nesterov=True)
+
+    def find_leader():
+        return min(range(len(models)), key=lambda worker: sum(losses[worker][-10:]))
+
+    for update in range(len(batches_by_worker[0]) // 2):
+        for worker, batches in enumerate(batches_by_worker):
+            inputs, targets, _ = data[batches[2 * update] + batches[2 * update + 1]]
+            loss = nn.functional.mse_loss(models[worker](inputs), targets)
+            optimizers[worker].zero_grad()
+            loss.backward()
+            optimizers[worker].step()
+            schedulers[worker].step()
+            losses[worker].append(loss.item())
+        if (update + 1) % PERIOD:
+            continue
+        weights = torch.stack([flatten(model) for model in models])
+        if case.sync.name == "leader":
+            weights = weights.lerp(weights[find_leader()], 0.1)
+        else:
+            center.grad = center.detach() - weights.mean(0)
+            outer.step()
+            weights[:] = center.detach()
+        for model, row in zip(models, weights, strict=True):
+            nn.utils.vector_to_parameters(row.clone(), model.parameters())
+    weights = torch.stack([flatten(model) for model in models])
+    return weights[find_leader()] if case.sync.name == "leader" else weights.mean(0)
+
+
+@pytest.mark.parametrize(
+    "name", ["accumulating_leader", "accumulating_diloco", "two_passes", "updates"]
+)
+def test_a_rule_counts_the_updates_of_a_script_that_accumulates(results, name):
+    batches = [seen["batches"] for seen in results[name]]
+    assert batches[0] != batches[1]
+    for seen in results[name]:
+        torch.testing.assert_close(seen["weights"], replay(CASES[name], batches))
+
+
+@pytest.mark.parametrize("name", [name for name in CASES if not name.endswith("explicit")])
+def test_a_plain_loop_trains_each_sample_once_per_epoch_without_a_warning(results, name):
+    first, second = results[name]
+    assert first["warnings"] == second["warnings"] == []
+    assert torch.equal(first["weights"], second["weights"])
+    torch.testing.assert_close(first["between_epochs"], second["between_epochs"], rtol=0, atol=0)
+    if name != "updates":  # That script draws its own samples.
+        trained = [
+            index for seen in (first, second) for batch in seen["batches"] for index in batch
+        ]
+        assert sorted(trained) == sorted([*range(CASES[name].samples)] * EPOCHS)
+
+
+@pytest.mark.parametrize("trigger", ["total-count", "background"])
+def test_a_fast_worker_may_step_past_the_end_of_its_scheduler(results, trigger):
+    fast, slow = (len(seen["batches"]) for seen in results[trigger])
+    assert fast > slow + 2 * CASES[trigger].accumulation
