@@ -14,8 +14,12 @@ from tests.release.scenarios import FIXTURES
 
 RELEASES = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"]
 APIS = {release: json.loads((FIXTURES / release / "api.json").read_text()) for release in RELEASES}
-# The old default ignored the script's own seed. Stored runs keep their seed.
-CORRECTED = {"shoal:init: the default of seed changed from 0 to None"}
+CORRECTED = {
+    # The old default ignored the script's own seed. Stored runs keep their seed.
+    "shoal:init: the default of seed changed from 0 to None",
+    # The old default admitted a faulty worker if the loss was small.
+    "shoal.sync:LeaderGated: the default of margin changed from 0.5 to None",
+}
 MODULES = [
     pytest.param(release, module, marks=[pytest.mark.slow] * ("integrations" in module))
     for release, api in APIS.items()

@@ -1,6 +1,7 @@
 """LeaderGated as a pure rule, in the simulator and in a real fleet."""
 
 import json
+from contextlib import nullcontext
 from math import nan
 
 import pytest
@@ -22,8 +23,9 @@ from tests.launcher.supervised import Run
 AVERAGE = {"sync_every": 1, "outer_lr": 1.0, "outer_momentum": 0.0, "pull": 0.5}
 
 
-def one_round(weights, scores, judge=None):
-    rule, x = LeaderGated(**AVERAGE, verify=judge is not None), torch.tensor(weights)[:, None]
+def one_round(weights, scores, judge=None, margin=0.5):
+    rule = LeaderGated(**AVERAGE, margin=margin, verify=judge is not None)
+    x = torch.tensor(weights)[:, None]
     exchange = Stacked(len(x))
     signals = Signals(scores=torch.tensor(scores, dtype=torch.float64), judge=judge)
     outcome = rule.after_step(rule.init(torch.zeros_like(x), exchange), x, exchange, signals)
@@ -87,6 +89,89 @@ def test_adamw_survives_a_worker_with_30_times_the_rate():
         assert faulty_worker.train_center(faulty, LeaderGated, scale, offset) < 1.03 * loss
 
 
+UNITS = [(1, 0), (0.001, 0), (1000, 0), (1, -100), (0.001, 100)]
+
+
+def list_excluded(losses, scale=1, offset=0, sync_every=None):
+    """Return each round's excluded workers, given ``[steps, workers]`` losses. NaN skips a step."""
+    steps, workers = losses.shape
+    rule, exchange = LeaderGated(sync_every=sync_every or steps), Stacked(workers)
+    x = torch.zeros(workers, 1)
+    state, excluded = rule.init(x, exchange), []
+    for row in losses.double():
+        signals = Signals(losses=row * scale + offset, counts=row.isfinite().double())
+        outcome = rule.after_step(state, x, exchange, signals)
+        state = outcome.state
+        excluded += [event.values["excluded"] for event in outcome.events]
+    return excluded
+
+
+def draw_noise(steps, workers):
+    return torch.randn(steps, workers, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize("workers", [2, 3, 8])
+@pytest.mark.parametrize(("scale", "offset"), UNITS)
+def test_the_default_excludes_a_climbing_worker_in_any_units(workers, scale, offset):
+    losses = 1 + 0.1 * draw_noise(64, workers)
+    losses[16:, 0] += 1.2 ** torch.arange(48)
+    assert list_excluded(losses, scale, offset, sync_every=16) == [[], [0], [0], [0]]
+
+
+@pytest.mark.parametrize("workers", [2, 16])
+def test_noise_rarely_excludes_a_healthy_worker(workers):
+    noise = draw_noise(1600, workers)
+    assert list_excluded(noise, sync_every=16) == [[]] * 100
+    near_zero = list_excluded(1e-4 * noise.exp(), sync_every=16)
+    assert sum(map(len, near_zero)) <= 0.02 * 100 * workers
+
+
+def test_slow_workers_that_have_improved_less_are_admitted():
+    losses = torch.linspace(3, 1, 64)[:, None].repeat(1, 3)
+    losses[16:, :2] = nan
+    assert list_excluded(losses) == [[]]
+
+
+def test_an_earlier_periods_losses_do_not_widen_the_margin():
+    losses = 0.01 * draw_noise(32, 2)
+    losses[0] = 100
+    losses[16:, 1] += 1
+    assert list_excluded(losses, sync_every=16) == [[], [1]]
+
+
+@pytest.mark.parametrize(("scale", "offset"), UNITS)
+def test_without_training_losses_the_scores_set_the_margin(scale, offset):
+    scores = [score * scale + offset for score in (1.0, 1.2, 9.0)]
+    assert one_round([1.0, 3.0, 8.0], scores, margin=None) == [2, 2, 5]
+    assert one_round([1.0, 3.0], scores[:2], margin=None) == [2, 2]
+
+
+def test_an_explicit_margin_is_in_the_losss_units():
+    assert one_round([1.0, 3.0, 8.0], [0.001, 0.0012, 0.009], margin=0.5) == [4, 4, 4]
+
+
+@pytest.mark.slow
+def test_adamw_survives_a_climbing_worker_in_any_units():
+    healthy, faulty = (faulty_worker.Job("AdamW", factor, seed=1) for factor in (1, -1))
+    (loss,) = {faulty_worker.train_center(faulty, LeaderGated, *unit) for unit in UNITS[:3]}
+    assert loss < 1.03 * faulty_worker.train_center(healthy)
+
+
+@pytest.mark.parametrize(("stored", "opens"), [(0.5, True), (0.2, False)])
+def test_the_default_opens_a_state_with_the_earlier_default_margin(stored, opens):
+    old, new = (
+        ThreadFleet([torch.nn.Linear(1, 1)], LeaderGated(margin=margin))
+        for margin in (stored, None)
+    )
+    old.run_sync_point(lambda worker, exchange: None)
+    state, rounds = old.workers[0].rounds.state_dict(), new.workers[0].rounds
+    del state["state"]["peak"]
+    with nullcontext() if opens else pytest.raises(UsageError, match="margin"):
+        rounds.load_state_dict(state)
+        rounds.observe(lr=0.1, loss=1.0, samples=1)
+        assert rounds.steps == 1
+
+
 def test_a_round_without_finite_weights_diverges():
     with pytest.raises(DivergedError):
         one_round([nan, nan], [1.0, 1.0])
@@ -107,10 +192,10 @@ def test_settings_are_checked(bad):
         LeaderGated(**bad)
 
 
-def simulate_liar(verify, **options):
+def simulate_liar(verify, margin=0.5, **options):
     setup = SimulationConfig(
         workload=load_workload("digits_mlp"),
-        rule=LeaderGated(sync_every=16, verify=verify),
+        rule=LeaderGated(sync_every=16, margin=margin, verify=verify),
         samples=8192,
         evaluate_every_samples=8192,
         optimizer=OptimizerConfig(kind="sgd", lr=0.1),
@@ -137,6 +222,7 @@ def simulate_liar(verify, **options):
 @pytest.mark.fast_cases(1)
 def test_only_verification_survives_a_simulated_false_score(options):
     assert simulate_liar(True, **options) < 0.2 < simulate_liar(False, **options)
+    assert simulate_liar(True, margin=None, **options) < 0.2
 
 
 @pytest.mark.parametrize("kind", ["noise", "nan"])

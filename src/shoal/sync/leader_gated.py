@@ -13,6 +13,7 @@ from torch import Size, Tensor
 from shoal.scaling.checks import below_one, boolean, choice, fraction, integer, number, positive
 from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, ScoreName, Signals
 from shoal.sync.distances import gather_rows, measure_distances
+from shoal.sync.output_models import estimate_margin
 from shoal.sync.periodic import SCORES
 from shoal.sync.pulling import interpolate
 from shoal.sync.scoring import (
@@ -20,6 +21,7 @@ from shoal.sync.scoring import (
     ScoredState,
     ScoringRule,
     choose_leader,
+    window_score,
 )
 from shoal.sync.states import PER_ROW_FROM_ZERO
 from shoal.sync.top_k import TopKCodec, average_messages
@@ -27,6 +29,12 @@ from shoal.sync.wire import average_weights, sending_changes
 
 _ERROR_DECAY = 0.95  # SparseLoCo's
 _MAX_UPDATE_RATIO = 5.0  # Healthy updates of a few small batches can differ almost fourfold.
+_MAX_GAP_RATIO = (
+    3.0  # The worst healthy score is about twice as far from the best as the median is.
+)
+_MARGIN_FACTOR = (
+    1.5  # Near a loss of zero, a few batches decide a score, and most windows have none.
+)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -34,13 +42,15 @@ class LeaderGatedState(ScoredState):
     """The outer weights and momentum of ``DiLoCoState``, and the loss windows.
 
     With a ``density``, ``error`` holds the ``[rows, d]`` unsent updates. ``filled_at_round`` is
-    ``filled`` after the last round, from which each row's steps since then follow.
+    ``filled`` after the last round, from which each row's steps since then follow. Without a
+    ``margin``, ``peak`` holds each row's highest loss in those steps.
     """
 
     center: Tensor
     buffer: Tensor
     error: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
     filled_at_round: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
+    peak: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,9 +73,17 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
     a rate. A worker that has made more steps than the others may move that much farther. If S has an even
     size, the best worker counts twice in the median.
 
+    By default each round measures the margin, so the same workers are admitted at any positive scale and
+    any offset of the loss. A worker's spread is twice the standard deviation of its ``window`` of training
+    losses, or the distance from their mean to its highest loss of the period if that is more. It covers
+    noise, and the progress that a slower worker has yet to make::
+
+        margin = 1.5 max(the best worker's spread, the median spread, 3 (median s - min s))
+
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
-        margin: In units of the loss, >= 0. It should exceed the spread of healthy workers' scores.
+        margin: A fixed margin in units of the loss, >= 0. It should exceed the differences between healthy
+            workers' scores.
         pull: In [0, 1].
         outer_lr: Outer learning rate, > 0.
         outer_momentum: mu, in [0, 1).
@@ -96,15 +114,16 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
 
     Note:
         - Training losses do not show damage from a period's last step. Scores from ``Fleet.probe`` do.
-        - A falsely low score excludes every healthy worker, which ``verify`` prevents.
-        - Raise ``margin`` if the ``round`` events list healthy workers as ``excluded``. If their
-          data differ so much that one's updates are five times as large, use :class:`DiLoCo`.
+        - A falsely low score can exclude every healthy worker, which ``verify`` prevents.
+        - The measured margin assumes that a probe's loss has the scale of the training loss.
+        - Set a ``margin`` if the ``round`` events keep listing a healthy worker as ``excluded``, as they
+          may if its data are harder. If its updates are five times as large, use :class:`DiLoCo`.
         - The output model ``"mean"`` and pooled BatchNorm statistics include excluded workers, and a
           checkpoint can hold such a worker's optimizer state.
     """
 
     sync_every: int = integer(64)
-    margin: float = number(0.5)
+    margin: float | None = number(None)
     pull: float = fraction(0.1)
     outer_lr: float = positive(0.7)
     outer_momentum: float = below_one(0.9)
@@ -120,7 +139,7 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
     center_place = "state"
 
     def settings(self) -> dict[str, object]:
-        """Return the hyperparameters. Stored runs without compression have no ``density``."""
+        """Return the hyperparameters that are set. Stored runs without compression have no ``density``."""
         return {name: value for name, value in super().settings().items() if value is not None}
 
     @property
@@ -145,12 +164,23 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
             windows=torch.zeros((len(x), self.window), dtype=torch.float64),
             filled=torch.zeros(len(x), dtype=torch.int64),
             filled_at_round=torch.zeros(len(x), dtype=torch.int64),
+            peak=torch.zeros(len(x), dtype=torch.float64) if self.margin is None else None,
             error=None if self.density is None else torch.zeros_like(x),
         )
 
     def center(self, state: LeaderGatedState) -> Tensor:
         """Return the outer weights."""
         return state.center
+
+    def observe(self, state: LeaderGatedState, signals: Signals) -> LeaderGatedState:
+        """Count the step and record its losses."""
+        after = super().observe(state, signals)
+        if self.margin is not None or signals.losses is None:
+            return after
+        losses = signals.losses.detach().to(after.windows)
+        earlier = losses if state.peak is None else state.peak
+        peak = torch.where(_count_period_steps(state) > 0, earlier.maximum(losses), losses)
+        return replace(after, peak=torch.where(after.filled > state.filled, peak, earlier))
 
     def exchange_round(
         self, state: LeaderGatedState, x: Tensor, exchange: Exchange, signals: Signals
@@ -162,8 +192,7 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
         elif self.verify and signals.judge is not None:
             scores = _verify_scores(scores, x, state.center, exchange, signals.judge)
         best = choose_leader(scores, step=state.steps)
-        scores_well = [isfinite(score) and score <= scores[best] + self.margin for score in scores]
-        admitted = _exclude_large_updates(scores_well, best, state, x, exchange)
+        scores_well, admitted = self._admit(scores, best, state, x, exchange)
         leader = min((score, rank) for rank, score in enumerate(scores) if admitted[rank])[1]
 
         weights = x.new_tensor([admitted[rank] for rank in exchange.ranks])
@@ -221,17 +250,53 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
             leader=members[leader],
         )
 
+    def _admit(
+        self, scores: list[float], best: int, state: LeaderGatedState, x: Tensor, exchange: Exchange
+    ) -> tuple[list[bool], list[bool]]:
+        """Return S and A as masks over the ranks."""
+        if exchange.workers == 1:
+            return [True], [True]
+        own_steps = _count_period_steps(state).clamp(min=1).cpu().double()
+        own = [measure_distances(x, state.center), own_steps]
+        if self.margin is None:
+            own.append(own_steps.new_tensor(_measure_spreads(state)))
+        norms, steps, *spreads = gather_rows(torch.stack(own, dim=1), exchange).T.tolist()
+        margin = _choose_margin(scores, best, *spreads) if self.margin is None else self.margin
+        scores_well = [isfinite(score) and score <= scores[best] + margin for score in scores]
+        return scores_well, _exclude_large_updates(scores_well, best, norms, steps)
+
+
+def _count_period_steps(state: LeaderGatedState) -> Tensor:
+    """Count each row's steps with a loss since the last round."""
+    return state.filled - (0 if state.filled_at_round is None else state.filled_at_round)
+
+
+def _measure_spreads(state: LeaderGatedState) -> list[float]:
+    """Return each row's spread, or NaN if its losses do not tell."""
+    spreads: list[float] = []
+    for row, period_steps in enumerate(_count_period_steps(state).tolist()):
+        losses = state.windows[row, : int(state.filled[row])].tolist()
+        found = [estimate_margin(losses)]
+        if state.peak is not None and period_steps > 1:
+            found.append(float(state.peak[row]) - window_score(losses))
+        spreads.append(max(filter(isfinite, found), default=nan))
+    return spreads
+
+
+def _choose_margin(scores: list[float], best: int, spreads: list[float]) -> float:
+    """Only the best worker and medians count, because a faulty worker's own spread is large."""
+    gaps = [score - scores[best] for score in scores if isfinite(score) and score != UNKNOWN]
+    known = list(filter(isfinite, spreads))
+    if not known:  # Two scores alone do not show whether one is too high.
+        return _MARGIN_FACTOR * _MAX_GAP_RATIO * median_high(gaps or [0.0])
+    candidates = spreads[best], median_low(known), _MAX_GAP_RATIO * median_low(gaps or [0.0])
+    return _MARGIN_FACTOR * max(filter(isfinite, candidates))
+
 
 def _exclude_large_updates(
-    candidates: list[bool], best: int, state: LeaderGatedState, x: Tensor, exchange: Exchange
+    candidates: list[bool], best: int, norms: list[float], steps: list[float]
 ) -> list[bool]:
     """Return A, given S. The candidate with the smallest update always stays."""
-    if exchange.workers == 1:
-        return candidates
-    earlier = 0 if state.filled_at_round is None else state.filled_at_round
-    own_steps = (state.filled - earlier).clamp(min=1).cpu().double()
-    own = torch.stack([measure_distances(x, state.center), own_steps], dim=1)
-    norms, steps = gather_rows(own, exchange).T.tolist()
     voters = [rank for rank, norm in enumerate(norms) if candidates[rank] and norm > 0]
     if len(voters) % 2 == 0 and best in voters:
         voters.append(best)  # Of two workers, the one that has moved less may be the faulty one.

@@ -32,7 +32,8 @@ def _count_gated_round(rule: Any, p: int, size: int) -> int:
     if rule.density:
         updates = p * (p - 1) * _count_top_k_bytes(rule.density)
     votes = min(2, p - 1) * p * size + _count_ring(p, 8 * p * min(3, p))
-    return updates + 12 * p * (p - 1) + _count_ring(p, 16 * p) + rule.verify * votes
+    columns = 3 if rule.margin is None else 2  # the update's size, the steps and the spread
+    return updates + 12 * p * (p - 1) + _count_ring(p, 8 * columns * p) + rule.verify * votes
 
 
 def _count_local_sgd(rule: Any, p: int, size: int, steps: int) -> int:

@@ -32,6 +32,7 @@ from shoal.sync.asynchronous import sync_with_server
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.leader import Leader
+from shoal.sync.leader_gated import LeaderGated
 from shoal.sync.policies import AuxiliaryState, Tensors, apply_policies, merge_statistics
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked
@@ -467,11 +468,16 @@ class SyncDriver:
     def check_settings(self, values: Mapping[str, Any]) -> None:
         """Raise UsageError if a state's rule, settings or wire format differ."""
         for name, own in self._describe().items():
-            if values[name] != own:
+            if values[name] != own and not self._differs_by_default_margin(values[name], own):
                 raise UsageError(
                     f"This worker has sync {name} {own}, but the fleet has {values[name]}. Start it with "
                     "the run's original script and arguments."
                 )
+
+    def _differs_by_default_margin(self, stored: object, own: Any) -> bool:
+        """Up to 0.6, LeaderGated's default margin was 0.5. Such a run resumes with the measured one."""
+        is_measured = isinstance(self.rule, LeaderGated) and self.rule.margin is None
+        return is_measured and isinstance(own, dict) and stored == own | {"margin": 0.5}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load a state that passes :meth:`check_settings`."""
