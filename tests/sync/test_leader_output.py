@@ -79,7 +79,6 @@ def test_a_fleet_evaluates_and_saves_the_healthy_workers_mean(tmp_path, launches
         run = Run(tmp_path, SCRIPT, "--workers", "3", *options)
         try:
             assert run.wait(200.0) == 0, run.out + run.err
-            assert "usually better" not in run.out + run.err
         finally:
             run.close()
         saved = load_file(next(tmp_path.glob("*/model.safetensors")))

@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from shoal.sync import Leader, Signals, Stacked
+from tests.fleet.sync.rounds.thread_fleet import ThreadFleet
 from tests.launcher.supervised import Run
 
 SCRIPT = """
@@ -28,6 +29,33 @@ def test_names_the_dominant_worker_not_the_latest_leader():
     assert [event.values["worker"] for event in outcome.events if event.kind == "lock_in"] == [1]
 
 
+@pytest.mark.parametrize(
+    ("lead", "steps", "shards", "is_reported"),
+    [
+        (5.0, (10, 10), "shared", True),
+        (5.0, (20, 10), "shared", True),
+        (5.0, (10, 20), "shared", False),
+        (0.1, (10, 10), "shared", False),
+        (0.1, (10, 10), "fixed", True),
+    ],
+    ids=["large lead", "slower leader", "faster leader", "within the noise", "easier shard"],
+)
+def test_a_fleet_reports_only_a_lead_that_speed_and_noise_do_not_explain(
+    lead, steps, shards, is_reported
+):
+    fleet = ThreadFleet([torch.nn.Linear(1, 1) for _ in steps], Leader(score="own"))
+    fleet.run_sync_point(lambda worker, exchange: None)
+    events = []
+    for _ in range(10):
+        for worker, count, loss in zip(fleet.workers, steps, (lead, 0.0), strict=True):
+            worker.rounds.shards = shards
+            for step in range(count):
+                worker.rounds.observe(lr=0.1, loss=loss + step % 2, samples=1)
+        fleet.run_sync_point(lambda worker, exchange: events.extend(worker.rounds.round(exchange)))
+    assert [event.values["leader"] for event in events if event.kind == "round"] == [1] * 20
+    assert [e.values["worker"] for e in events if e.kind == "lock_in"] == [1, 1] * is_reported
+
+
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("groups", "group"), [("1", 0), ("2", 1)])
@@ -37,6 +65,5 @@ def test_names_the_dominant_worker_not_the_reporter(tmp_path, groups, group):
         assert run.wait(200.0) == 0, run.out + run.err
         assert [(row["worker"], row["group"]) for row in run.events("lock_in")] == [("w1", group)]
         assert "Worker w1 has led nearly all rounds" in run.out + run.err
-        assert (run.out + run.err).count('Leader(output="near")') == 1
     finally:
         run.close()

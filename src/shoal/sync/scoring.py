@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from math import fsum, inf, isfinite, nan
 from typing import TypeVar
 
@@ -24,6 +25,10 @@ LOCK_IN_SHARE = 0.8
 
 LOCK_IN_ROUNDS = 10
 """Minimum number of rounds before lock-in is reported."""
+
+
+RECALLED_SCORES = 3
+"""A peer's score can be two rounds old: one until it is replaced, and one until that becomes known."""
 
 
 def window_score(losses: Sequence[float]) -> float:
@@ -87,6 +92,31 @@ def lead_margin(scores: Sequence[float], leader: int) -> float:
     """Return the leader's advantage over the runner-up, or infinity if there is none."""
     others = [score for rank, score in enumerate(scores) if rank != leader and isfinite(score)]
     return min(others) - scores[leader] if others else inf
+
+
+def recall_score(history: Sequence[tuple[float, float]], time: float) -> float:
+    """Return the score that a worker compares with one that a peer reported at ``time``.
+
+    While the loss falls, the latest score beats all older ones, so the worker's score at that time counts.
+    Its latest score counts if that is higher, since it may have become faulty. A time before its last
+    ``RECALLED_SCORES`` counts as theirs, so a peer that has stopped reporting is soon overtaken.
+
+    Args:
+        history: The worker's (time, score) at each round, oldest first.
+
+    Example:
+        >>> history = [(0.0, 8.0), (1.0, 4.0), (2.0, 2.0), (3.0, 1.0)]
+        >>> recall_score(history, 2.5), recall_score(history, 0.0)
+        (1.5, 4.0)
+    """
+    latest = recalled = history[-1][1]
+    for (end, after), (start, before) in pairwise(reversed(history[-RECALLED_SCORES:])):
+        if time >= end or not (isfinite(before) and isfinite(after)) or before == UNKNOWN:
+            break
+        recalled = before
+        if time > start:
+            recalled += (after - before) * (time - start) / (end - start)
+    return max(latest, recalled)
 
 
 def accepts_leader(leader_score: float, own_score: float) -> bool:

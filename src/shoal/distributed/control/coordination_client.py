@@ -254,6 +254,8 @@ class CoordinationClient:
             return
         trained = (period.own_trained - period.trained).encode()
         body: dict[str, object] = {"name": self._name, "period": period.key, "trained": trained}
+        # Ages count from here. This request's delay stands for that of the peers' posts.
+        asked_at = time.monotonic()
         if number != self._posted_row:
             reply = client.call("post", {**body, "row": row})
             self._posted_row = number
@@ -263,7 +265,7 @@ class CoordinationClient:
         if number and self._name not in rows and is_stale:
             self._posted_row = -1  # the store was reset
         period.trained |= Coverage.decode(str(reply["trained"]))
-        self._rows = (time.monotonic(), rows)
+        self._rows = (asked_at, rows)
 
     def _post_drawn(self, client: ControlClient) -> None:
         now, period = time.monotonic(), self._period

@@ -52,7 +52,7 @@ from shoal.fleet.sync.groups.samples import EpochStatus, GroupSamples
 from shoal.fleet.sync.groups.stored import StoredFields, stored
 from shoal.fleet.sync.groups.trigger import GroupTrigger
 from shoal.fleet.sync.groups.worker_state import GROUP_STATE, GroupWorkerState
-from shoal.fleet.sync.rounds.events import log_default_output, log_degenerate, log_pull, log_totals
+from shoal.fleet.sync.rounds.events import log_degenerate, log_pull, log_totals
 from shoal.fleet.sync.rounds.output_model import LocalModelSelector, Which, load_output_model
 from shoal.sync.conflicts import Feature, check_features
 from shoal.sync.leader import Leader
@@ -537,7 +537,6 @@ class HierarchicalStrategy(AllReduceStrategy):
             self._selector.served[which] = load_output_model(cast(Which, which), step, state, model)
         log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
         if self.session.member.is_writer and self._is_first_group:
-            log_default_output(recorder, self.rounds)
             self._log_samples(Coverage.decode(result.surviving))
             if lost := self.samples.lost.size:
                 _log.warning(

@@ -58,7 +58,6 @@ from shoal.fleet.sync.rounds.accounts import SampleAccounts
 from shoal.fleet.sync.rounds.accumulation import Accumulation, Update
 from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.fleet.sync.rounds.events import (
-    log_default_output,
     log_degenerate,
     log_pull,
     log_round,
@@ -137,6 +136,7 @@ class PeriodicStrategy(SyncStrategy):
         self._after_body: Callable[[], None] | None = None
         rounds.trains_on = self._trains_on
         session.settings["sync"] = repr(rounds.rule)
+        session.settings["trigger"] = trigger.name
         session.worker_state.register(STATE_KEY, self)
 
     def state_dict(self) -> dict[str, Any]:
@@ -926,8 +926,6 @@ class PeriodicStrategy(SyncStrategy):
         step = self.progress.step
         recorder.phase("user")
         log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
-        if self.session.member.is_writer and self.membership.workers > 1:
-            log_default_output(recorder, self.rounds)
         self._end_sync_point()
         self._show_output()
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.data.coverage import Coverage
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.control.coordination_client import PostedRow
 from shoal.distributed.single import SingleWorld
@@ -36,16 +36,23 @@ TOKEN = "a token"
 
 @dataclass
 class Rows:
-    """A fake coordination store with meaningless row ages."""
+    """A fake coordination store, whose clock stands still unless a test moves it."""
 
     kept: dict[str, dict[str, Any]] = field(default_factory=dict)
     name: str = ""
+    clock: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(now=0.0, posted={}))
+
+    trained: Coverage = EMPTY
 
     def post(self, row: dict[str, Any]) -> None:
         self.kept[self.name] = dict(row)
+        self.clock.posted[self.name] = self.clock.now
 
     def rows(self) -> dict[str, PostedRow]:
-        return {name: PostedRow(row=row, age_seconds=1000.0) for name, row in self.kept.items()}
+        return {
+            name: PostedRow(row=row, age_seconds=self.clock.now - self.clock.posted[name])
+            for name, row in self.kept.items()
+        }
 
 
 class Worker:
@@ -74,8 +81,11 @@ class Worker:
         self.rounds.admit(exchange, frozenset(), is_new=False)
         self.server = WeightServer("127.0.0.1", TOKEN, 5.0)
         self.puller = BackgroundFetcher(TOKEN, idle_seconds=5.0)
+        self.clock = rows.clock
+        self.events: list[Any] = []
+        store = Rows(rows.kept, name, rows.clock)
         self.follower = AsyncLeaderFollower(
-            self.rounds, Rows(rows.kept, name), self.server, self.puller, name
+            self.rounds, store, self.server, self.puller, name, clock=lambda: self.clock.now
         )
 
     def turn(self, weight: float, loss: float) -> list[str]:
@@ -83,11 +93,23 @@ class Worker:
         self.flat.write(torch.full_like(self.flat.x, weight))
         for _ in range(10):
             self.rounds.observe(lr=0.1, loss=loss, samples=1)
-        events = list(self.follower.run_round())
-        for _ in range(2):  # a round downloads at most two snapshots
+        return self.receive(*self.follower.run_round())
+
+    def receive(self, *earlier: Any) -> list[str]:
+        """Apply any download, and return the event kinds."""
+        events = list(earlier)
+        for _ in range(4):  # a round awaits and downloads at most two snapshots
             until(lambda: not self.puller.busy, "the fetch")
             events += self.follower.apply_arrived()
+        self.events += events
         return [event.kind for event in events]
+
+    def find_leader(self, time: float, loss: float) -> int | None:
+        """Run a round at ``time``, and return its leader."""
+        self.clock.now = time
+        known = len(self.events)
+        self.turn(1.0, loss)
+        return next((e.values["leader"] for e in self.events[known:] if e.kind == "round"), None)
 
     @property
     def weight(self) -> float:
@@ -133,6 +155,95 @@ def test_a_follower_is_pulled_toward_the_best(fleet: Any) -> None:
     assert second.weight == 2.0
     assert first.turn(1.0, loss=0.4) == ["round"]
     assert first.weight == 1.0, "the leader is not moved"
+
+
+def take_turns(workers: list[Worker], loss: Any) -> list[list[Any]]:
+    """Let the workers score ``loss(rank, time)`` in turn. Return each one's rounds after the first few."""
+    for turn in range(8 * len(workers)):
+        time, rank = turn / len(workers), turn % len(workers)
+        workers[rank].find_leader(time, loss(rank, time))
+        for worker in workers:
+            worker.receive()
+            if time < 4:
+                worker.events.clear()
+    return [[e.values for e in worker.events if e.kind == "round"] for worker in workers]
+
+
+@pytest.mark.parametrize("best", [0, 1, 2])
+def test_workers_agree_on_the_leader_while_the_loss_falls(fleet: Any, best: int) -> None:
+    rounds = take_turns(fleet(3), lambda rank, time: 10 - time - 0.1 * (rank == best))
+    assert [[values["leader"] for values in own] for own in rounds] == [[best] * 4] * 3
+
+
+def test_each_group_agrees_on_its_leader_and_all_on_the_global_one(fleet: Any) -> None:
+    workers = fleet(4, groups=2)
+    for worker in workers:
+        worker.follower._group_of = {f"w{n}": n // 2 for n in range(4)}
+    rounds = take_turns(workers, lambda rank, time: 10 - time + (0.1, 0, 0.05, 0.1)[rank])
+    local = [{values["local_leaders"][rank] for values in own} for rank, own in enumerate(rounds)]
+    assert local == [{1}, {1}, {2}, {2}]
+    assert {values["leader"] for own in rounds[1:3] for values in own} == {1}
+
+
+@pytest.mark.parametrize(("loss", "weight"), [(7.5, 3.0), (99.0, 1.0)], ids=["healthy", "faulty"])
+def test_a_follower_that_has_overtaken_the_snapshot_gets_the_next_one(
+    fleet: Any, loss: float, weight: float
+) -> None:
+    leader, follower = fleet(2)
+    follower.find_leader(0, loss=10)
+    leader.find_leader(0.1, loss=9.5)
+    assert follower.find_leader(1, loss=9) is None
+    assert not follower.follower.has_arrived
+    leader.turn(5.0, loss)
+    follower.follower._status_store.trained = trained = Coverage.of([(0, 8)])
+    assert follower.follower.has_arrived == (weight == 3)
+    follower.receive()
+    assert follower.weight == weight
+    assert follower.rounds.coverage == (trained if weight == 3 else EMPTY)
+
+
+def test_a_leader_that_stops_reporting_is_overtaken(fleet: Any) -> None:
+    stalled, other = fleet(2)
+    other.find_leader(0, loss=10)
+    stalled.find_leader(0.5, loss=8.5)
+    leaders = [other.find_leader(time, loss=10 - time) for time in range(1, 6)]
+    assert leaders == [0, None, None, 1, 1]
+
+
+def test_a_leader_whose_loss_climbs_follows_at_once(fleet: Any) -> None:
+    first, second = fleet(2)
+    first.find_leader(0, loss=2.0)
+    second.find_leader(0.1, loss=1.9)
+    first.find_leader(0.11, loss=1.0)
+    assert first.find_leader(1, loss=2.0) == 1
+
+
+def test_a_worker_that_loads_a_state_forgets_its_earlier_scores(fleet: Any) -> None:
+    first, joiner = fleet(2)
+    joiner.find_leader(0, loss=100)
+    first.find_leader(0.1, loss=2.0)
+    joiner.follower.forget()
+    assert joiner.find_leader(1, loss=1.0) == 1
+
+
+@pytest.mark.parametrize(("turns", "reports"), [(1, [1, 0]), (3, [0, 0])])
+def test_lock_in_is_reported_once_unless_the_leader_is_faster(
+    fleet: Any, turns: int, reports: list[int]
+) -> None:
+    first, second = workers = fleet(2)
+    for _ in range(12):
+        for _ in range(turns):
+            second.turn(1.0, loss=1.0)
+        first.turn(1.0, loss=5.0)
+    assert [sum(e.kind == "lock_in" for e in worker.events) for worker in workers] == reports
+
+
+def test_a_lead_within_the_recent_progress_is_no_lock_in(fleet: Any) -> None:
+    first, second = fleet(2)
+    for time in range(14):
+        first.find_leader(time, loss=20 - time - 0.1)
+        second.find_leader(time + 0.5, loss=20 - time - 0.5)
+    assert [(e.kind, e.values["leader"]) for e in first.events] == [("round", 0)] * 13
 
 
 def test_score_traffic_equals_one_all_gather_per_period(fleet: Any) -> None:

@@ -4,6 +4,12 @@ Workers never wait for each other. Each posts a :class:`LeaderStatus` to the sup
 peers' from a cache. If a leader dies or replaces its snapshot during a download, that round is dropped.
 A dead worker's status disappears from the cache, so the next round follows another.
 
+The peers' scores are older than a worker's own. It therefore compares the best one that has a snapshot with
+the score that it had itself at that time (:func:`~shoal.sync.scoring.recall_score`). The supervisor gives
+the age of each status, so the machines' clocks need not agree. A follower that has since overtaken the
+leader's snapshot would be pulled back by it, so it trains on and downloads the leader's next one. If that
+has not appeared by its own next round, the earlier round is dropped.
+
 Invariant: the supervisor's replies carry the coverage of every snapshot that they list, so a follower has
 merged it before the snapshot's weights arrive.
 """
@@ -11,8 +17,10 @@ merged it before the snapshot's weights arrive.
 from __future__ import annotations
 
 import logging
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from math import inf, isfinite, nan
 
 import torch
@@ -32,7 +40,7 @@ from shoal.fleet.sync.rounds.exchange import (
 )
 from shoal.fleet.sync.rounds.messages import LeaderStatus, Message
 from shoal.sync.base import Event
-from shoal.sync.scoring import choose_leader
+from shoal.sync.scoring import RECALLED_SCORES, choose_leader, recall_score
 from shoal.sync.traffic import SCORE_BYTES
 
 _log = logging.getLogger(__name__)
@@ -91,6 +99,15 @@ class AsyncRounds(ABC):
         """Release threads, if there are any."""
 
 
+@dataclass(frozen=True)
+class _AwaitedSnapshot:
+    """The snapshot of worker ``name`` that follows ``key``. It must score at most ``limit``."""
+
+    name: str
+    key: str
+    limit: float
+
+
 class AsyncLeaderFollower(AsyncRounds):
     """Runs one worker's asynchronous rounds under a leader rule.
 
@@ -107,6 +124,7 @@ class AsyncLeaderFollower(AsyncRounds):
         puller: BackgroundFetcher,
         name: str,
         count: Callable[[FetchedSnapshot], None] = lambda _: None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.rounds = rounds
         self._status_store = status_store
@@ -114,22 +132,31 @@ class AsyncLeaderFollower(AsyncRounds):
         self._puller = puller
         self._name = name
         self._count = count
+        self._clock = clock
+        self._history: list[tuple[float, float]] = []  # the time and score of the latest rounds
+        self._steps: dict[int, int] = {}  # by worker number, as last posted
         self._published = 0
         self._group_of: dict[str, int] = {}
-        # The round that awaits snapshots, and its remaining downloads. The first of them is running.
+        # The round that awaits snapshots, and its remaining downloads. The first of them is running,
+        # unless it is awaited.
         self._round: SnapshotExchange | None = None
         self._downloads: list[tuple[int, LeaderStatus]] = []
+        self._awaited: _AwaitedSnapshot | None = None
         self.names: dict[int, str] = {}
         """Worker names by number."""
 
     @property
     def has_arrived(self) -> bool:
         """Whether :meth:`apply_arrived` has something to do."""
+        if (awaited := self._awaited) is not None:
+            return self._find_awaited(awaited) is not None
         return bool(self._downloads) and not self._puller.busy
 
     def forget(self) -> None:
         """Withdraw this worker's snapshot and drop its round, after it has loaded another state."""
         self._round = None
+        self._history = []
+        self._stop_waiting()
         self._status_store.post(LeaderStatus().encode())
 
     def on_quorum(self, exchange: FleetExchange) -> tuple[Event, ...]:
@@ -145,6 +172,7 @@ class AsyncLeaderFollower(AsyncRounds):
             DivergedError: All of ``names`` have posted, and no score is finite.
         """
         rounds = self.rounds
+        self._stop_waiting()
         statuses = self._post_score(names)
         known = list(statuses)
         reported = [_score(status) for status in statuses.values()]
@@ -162,11 +190,12 @@ class AsyncLeaderFollower(AsyncRounds):
                 return ()
             raise
         self.names |= {worker_number(name): name for name in known}
+        self._steps = {worker_number(name): status.steps for name, status in statuses.items()}
         groups = [self._group_of.get(name, 0) for name in known]
         exchange = SnapshotExchange(known, self._name, scores, groups)
         has_groups = len(set(groups)) > 1
         if not has_groups and known[leader] == self._name:
-            return rounds.run_snapshot_round(exchange)
+            return self._apply_round(exchange)
         if self._downloads:  # The previous snapshot has not been applied yet.
             return ()
         leaders = rounds.list_leaders(exchange) if has_groups else [leader]
@@ -175,20 +204,40 @@ class AsyncLeaderFollower(AsyncRounds):
         return self._continue_round()
 
     def _post_score(self, members: Sequence[str]) -> dict[str, LeaderStatus]:
-        """Publish the weights if they lead this worker's group. Return all statuses, in rank order."""
+        """Publish the weights if they lead this worker's group. Return what it compares, in rank order."""
         rounds = self.rounds
+        score = nan if (own := rounds.report().score) is None else own
+        now = self._clock()
+        self._history = [*self._history, (now, score)][-RECALLED_SCORES:]
+        rows = self._status_store.rows()
         # A worker that missed the last sync point trains samples that the members train too.
         statuses = {
             name: status
-            for name, posted in self._status_store.rows().items()
+            for name, posted in rows.items()
             if name != self._name and (name in members or not members)
             if (status := LeaderStatus.decode(posted.row)).score is not None
         }
-        score = nan if (own := rounds.report().score) is None else own
-        leads = isfinite(score) and score <= self._best_near(self._name, statuses)
+
+        def recall_against(peers: Iterable[str]) -> float:
+            published = [name for name in peers if statuses[name].key]
+            best = min(published, key=lambda name: _score(statuses[name]), default=None)
+            age_seconds = 0.0 if best is None else rows[best].age_seconds
+            return recall_score(self._history, now - age_seconds)
+
+        near = self._list_near(self._name, statuses)
+        compared = recall_against(near)
+        leads = isfinite(score) and compared <= self._best_near(self._name, statuses)
+        if (
+            leads
+        ):  # It replaces its group's earlier leader, and competes with those of other groups.
+            statuses |= {name: replace(statuses[name], key="") for name in near}
+            compared = recall_against(statuses)
         key = self._publish() if leads else ""
-        statuses[self._name] = LeaderStatus(score=score, key=key, address=self._server.address)
-        self._status_store.post(statuses[self._name].encode())
+        status = LeaderStatus(
+            score=score, key=key, address=self._server.address, steps=rounds.steps
+        )
+        self._status_store.post(status.encode())
+        statuses[self._name] = replace(status, score=compared)
         nodes = nodes_of({name: status.address for name, status in statuses.items()})
         rounds.traffic.nodes.update({worker_number(name): node for name, node in nodes.items()})
         me = worker_number(self._name)
@@ -199,25 +248,67 @@ class AsyncLeaderFollower(AsyncRounds):
 
     def _best_near(self, name: str, statuses: Mapping[str, LeaderStatus]) -> float:
         """Return the best published score in the group of worker ``name``."""
-        group = self._group_of.get(name, 0)
-        near = (one for other, one in statuses.items() if self._group_of.get(other, 0) == group)
+        near = (statuses[other] for other in self._list_near(name, statuses))
         return min((_score(one) for one in near if one.key), default=inf)
+
+    def _list_near(self, name: str, workers: Iterable[str]) -> list[str]:
+        """List those of ``workers`` that are in the group of worker ``name``."""
+        group = self._group_of.get(name, 0)
+        return [other for other in workers if self._group_of.get(other, 0) == group]
 
     def _continue_round(self) -> tuple[Event, ...]:
         """Start the round's next download, or apply the round once it has all snapshots."""
         assert self._round is not None
         if self._downloads:
-            _, status = self._downloads[0]
-            self._puller.request([status.address], status.key)
+            rank, status = self._downloads[0]
+            if _score(status) > self._history[-1][1]:
+                limit = self._round.scores([])[self._round.ranks[0]]
+                name = self.names[self._round.members[rank]]
+                self._awaited = _AwaitedSnapshot(name, status.key, limit)
+            else:
+                self._puller.request([status.address], status.key)
             return ()
         exchange = self._round
         self._round = None
-        return self.rounds.run_snapshot_round(exchange)
+        return self._apply_round(exchange)
+
+    def _find_awaited(self, awaited: _AwaitedSnapshot) -> LeaderStatus | None:
+        posted = self._status_store.rows().get(awaited.name)
+        status = LeaderStatus.decode(posted.row if posted else {})
+        is_new = status.key not in ("", awaited.key)
+        # A leader without a rival publishes even if it has become faulty.
+        return status if is_new and _score(status) <= awaited.limit else None
+
+    def _stop_waiting(self) -> None:
+        if self._awaited is not None:
+            self._awaited = None
+            self._downloads.clear()
+
+    def _apply_round(self, exchange: SnapshotExchange) -> tuple[Event, ...]:
+        events = self.rounds.run_snapshot_round(exchange)
+        if exchange.ranks[0] != 0:  # Every worker counts the leads, and one report is enough.
+            return tuple(event for event in events if event.kind != "lock_in")
+        # The posts of equal workers are a period apart, and their scores differ by the progress since.
+        scores = [score for _, score in self._history if isfinite(score)]
+        return self.rounds.score.drop_explained_lock_in(
+            events,
+            self._steps,
+            shards=self.rounds.shards,
+            slack_steps=self.rounds.rule.period or 0,
+            slack_loss=max(scores) - scores[-1] if scores else 0.0,
+        )
 
     @torch.no_grad()
     def apply_arrived(self) -> tuple[Event, ...]:
-        """Apply the pull if its downloads have finished."""
+        """Start an awaited download, or apply the pull if its downloads have finished."""
         if not self._downloads:
+            return ()
+        if self._awaited is not None:
+            if (status := self._find_awaited(self._awaited)) is not None:
+                self.rounds.coverage |= self._status_store.trained
+                self._downloads[0] = self._downloads[0][0], status
+                self._puller.request([status.address], status.key)
+                self._awaited = None
             return ()
         # Read this before take(), since the download can finish in between.
         is_busy = self._puller.busy

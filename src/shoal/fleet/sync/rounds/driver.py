@@ -86,8 +86,6 @@ class SyncDriver:
         """The latest leader's model. If None, snapshots hold this worker's."""
         self.is_async_leader = False
         """Whether this worker led its latest asynchronous round."""
-        self.has_suggested_output = False
-        """Whether this worker has suggested another output model."""
         self._leader_exchange: FleetExchange | None = None
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None
         """Broadcasts the center at a sync point, when the parameter server is asynchronous."""
@@ -335,7 +333,8 @@ class SyncDriver:
         if self.rule.capabilities.overlaps:
             self.prepared = self.coverage
             self.early = exchange.send_early(self.rule.next_messages(self._state))
-        return outcome.events
+        steps = {self.number(name): report.since for name, report in exchange.reports.items()}
+        return self.score.drop_explained_lock_in(outcome.events, steps, shards=self.shards)
 
     def list_merged(self, exchange: FleetExchange) -> Coverage:
         """Return the positions that survive any departure after a round."""

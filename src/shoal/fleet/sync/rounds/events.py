@@ -9,7 +9,6 @@ from shoal.distributed.socket_meter import SocketMeter
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.sync.base import Event
-from shoal.sync.leader import Leader
 from shoal.sync.pulling import scalings_of
 from shoal.sync.traffic import LinkClass
 
@@ -49,21 +48,6 @@ def log_pull(recorder: RunRecorder, rounds: SyncDriver, *, lr: float, step: int)
         row = {"kind": "pull", "step": step, "of": name, **asdict(scalings), "lr": lr}
         whose = "global " if name == "global_pull" else ""
         recorder.notify(row, f"{whose}{scalings} at lr {lr:g}")
-
-
-def log_default_output(recorder: RunRecorder, rounds: SyncDriver) -> None:
-    """At the end of a run of several replicas, say once if the script has not chosen Leader's output."""
-    if (
-        isinstance(rounds.rule, Leader)
-        and rounds.rule.output is None
-        and not rounds.has_suggested_output
-    ):
-        rounds.has_suggested_output = True
-        text = (
-            "The final model is the leader. The mean of the healthy workers is usually better. In the next "
-            'run, pass Leader(output="near") for it, or output="leader" to keep the leader.'
-        )
-        recorder.notify({"kind": "note", "text": text}, text)
 
 
 def log_totals(

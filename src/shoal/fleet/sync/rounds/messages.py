@@ -164,11 +164,13 @@ class LeaderStatus(Message):
     Attributes:
         score: Its score, or None before its first round.
         key: The snapshot that has this score, if it has published one at ``address``.
+        steps: Its optimizer steps.
     """
 
     score: float | None = None
     key: str = ""
     address: str = ""
+    steps: int = 0
 
 
 @dataclass(frozen=True)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from math import inf, isnan, nan
+from math import inf, isfinite, isnan, nan
 from typing import Any
 
 import torch
@@ -19,7 +19,8 @@ from shoal.fleet.state.weights import eval_mode
 from shoal.fleet.step.buffers import layers_with_statistics
 from shoal.fleet.step.device import to_device
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights, copy_for_evaluation
-from shoal.sync.base import Signals, SyncRule
+from shoal.sync.base import Event, Signals, SyncRule
+from shoal.sync.output_models import estimate_margin
 from shoal.sync.policies import recompute_statistics
 from shoal.sync.scoring import UNKNOWN, finite_rows, resolve_score, window_score
 
@@ -96,6 +97,32 @@ class WorkerScore:
         if self.probe is not None and shards == "fixed":
             return self.probe.score()
         return window_score(list(self.losses)) if self.losses else UNKNOWN
+
+    def drop_explained_lock_in(
+        self,
+        events: tuple[Event, ...],
+        steps: Mapping[int, int],
+        *,
+        shards: str,
+        slack_steps: int = 0,
+        slack_loss: float = 0.0,
+    ) -> tuple[Event, ...]:
+        """Drop a round's ``lock_in`` if a healthy worker would lead that often too.
+
+        It would if it makes the most ``steps``, or if its lead is within the noise of the loss. With fixed
+        shards, even a small lead may come from easier data. The slack allows for reports of different ages.
+        """
+        found: dict[str, Mapping[str, Any]] = {event.kind: event.values for event in events}
+        if "lock_in" not in found or "round" not in found:
+            return events
+        dominant = found["lock_in"]["worker"]
+        others = [count for worker, count in steps.items() if worker != dominant]
+        is_fastest = steps.get(dominant, 0) > max(others, default=0) + slack_steps
+        lead = found["round"].get("margin", inf) if found["round"].get("leader") == dominant else 0
+        is_small = not isfinite(lead) or lead <= estimate_margin(self.losses) + slack_loss
+        if is_fastest or (is_small and shards != "fixed"):
+            return tuple(event for event in events if event.kind != "lock_in")
+        return events
 
     def _by_rule(self, state: Any, shards: str) -> float | None:
         signals = replace(self.signals, sound=self._finite())
