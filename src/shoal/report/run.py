@@ -10,6 +10,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -23,9 +24,10 @@ from shoal.check.doctor.run_config import configuration
 from shoal.errors import UsageError
 from shoal.launcher.outputs.attempts import find_mode, list_attempts
 from shoal.launcher.outputs.lineage import count_unlogged_steps, cut_row
+from shoal.launcher.outputs.local_steps import LocalSteps
 from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
-from shoal.launcher.outputs.summary import select_committed
+from shoal.launcher.outputs.summary import find_local_steps, select_committed
 
 MEMBERSHIP_EVENTS = ("join", "leave", "kill")
 MINOR_EVENTS = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
@@ -127,8 +129,16 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     read_events = read_series if thinned else read
     events = read_events(path) if path.exists() else []
     config = configuration(config, events)
-    rows, _ = merge_workers(read_metrics(directory, may_thin=thinned))
-    chain = select_committed(rows, events)
+    read_workers = partial(read_metrics, directory, may_thin=thinned)
+    rows, _ = merge_workers(read_workers())
+    lineage = select_committed(rows, events)
+    local = find_local_steps(read_workers, rows, events, lineage)
+    is_uneven = local is not None and local.is_uneven
+    counts_groups = local is not None and local.has_groups and is_uneven
+    if counts_groups:  # Only the steps of the group that trained last span the whole run.
+        latest = max(rows, key=lambda row: row["time"])
+        lineage = select_committed(rows, events, ends={latest["row"]})
+    chain = local.combine(lineage) if local else lineage
     finished = bool(summary) or _has_finished(events)
     if not finished:
         notes.append(_explain_missing_summary(directory))
@@ -142,14 +152,19 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
             f"Older steps are merged into intervals of up to {interval_steps:,}, with their mean loss."
         )
         steps = _expand(steps, chain, start, only_first=thinned)
-    metrics = read_metrics(directory, may_thin=thinned)
-    marked = _locate_events(events, steps, start)
+    marked = _locate_events(events, steps, start, by_time=is_uneven)
+    workers = _summarize_workers(read_workers(), chain, marked, config.get("micro_batch"), local)
 
     def select(*kinds: str) -> tuple[Row, ...]:
         return tuple(row for row in marked if row.get("kind") in kinds)
 
     is_restart_mode = find_mode(events) == "restart"
     ends = select("start", "next_fleet", "finish")[-1:]
+    final_samples = math.nan
+    if ends and ends[0]["kind"] == "finish":
+        final_samples = to_float(ends[0].get("samples"))
+        if counts_groups:  # The event has one group's.
+            final_samples = to_float(summary.get("samples_used"))
     return RunData(
         directory=directory,
         config=config,
@@ -159,17 +174,15 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
         events=select(*MEMBERSHIP_EVENTS, *MINOR_EVENTS),
         evaluations=select("evaluate"),
         rounds=select(*ROUND_EVENTS),
-        workers=_summarize_workers(metrics, chain, marked, config.get("micro_batch")),
+        workers=workers,
         counts={} if is_restart_mode else _counts(summary, chain),
         notes=tuple(notes),
         decisions=select("advice", "release"),
         attempts=tuple(list_attempts(marked)),
         is_restart_mode=is_restart_mode,
-        noise_scale=summarize_noise(rows, chain),
+        noise_scale=summarize_noise(rows, lineage),
         has_growing_batch=any(row.get("wanted") for row in select("wanted_workers")),
-        final_samples=next(
-            (to_float(row.get("samples")) for row in ends if row["kind"] == "finish"), math.nan
-        ),
+        final_samples=final_samples,
     )
 
 
@@ -278,7 +291,7 @@ COLUMNS = tuple(column.name for column in fields(StepColumns))
 class WorkerActivity:
     """One worker's contribution to a run. ``samples`` is None if unknown.
 
-    ``spells`` are the intervals of the run's samples in which it took part in every step.
+    ``spells`` are the intervals of the run's samples in which it trained.
     """
 
     name: str
@@ -338,13 +351,21 @@ def as_list(value: object) -> list[object]:
     return list(cast("list[object]", value)) if isinstance(value, list) else []
 
 
-def _locate_events(events: Sequence[Row], steps: StepColumns, start: float) -> list[Row]:
-    """Sort events by time and add ``at`` (samples) and ``seconds`` (since the start)."""
+def _locate_events(
+    events: Sequence[Row], steps: StepColumns, start: float, *, by_time: bool
+) -> list[Row]:
+    """Sort events by time and add ``at`` (samples) and ``seconds`` (since the start).
+
+    Args:
+        by_time: Ignore an event's step and samples, which are those of one worker or group.
+    """
     placed: list[Row] = []
     for row in events:
         seconds = to_float(row.get("time")) - start
         at = to_float(row.get("samples"))
-        if math.isnan(at) and len(steps):
+        if by_time and len(steps) and not math.isnan(seconds):
+            at = float(np.interp(seconds, steps.seconds, steps.samples))
+        elif math.isnan(at) and len(steps):
             step = to_float(row.get("step"))
             if not math.isnan(step):
                 at = float(np.interp(step, steps.step, steps.samples))
@@ -364,6 +385,7 @@ def _summarize_workers(
     chain: Sequence[Row],
     events: Sequence[Row],
     micro_batch: object,
+    local: LocalSteps | None,
 ) -> tuple[WorkerActivity, ...]:
     """Summarize workers in order of appearance. Earlier releases' sample counts require ``micro_batch``."""
     came, went = _describe_membership(events)
@@ -371,8 +393,11 @@ def _summarize_workers(
     ids = {row["row"] for row in chain}
     found: list[tuple[int, WorkerActivity]] = []
     for name, rows in metrics:
-        parts = (row if row.get("row") in ids else _find_committed_part(row, chain) for row in rows)
-        own = sorted(filter(None, parts), key=lambda row: to_float(row.get("commits")))
+        if local:
+            own = local.select(name, rows)
+        else:
+            parts = (r if r.get("row") in ids else _find_committed_part(r, chain) for r in rows)
+            own = sorted(filter(None, parts), key=lambda row: to_float(row.get("commits")))
         if own:
             first_step = get_first(own[0], "step")
             last_step = to_float(own[-1].get("step"))
@@ -386,7 +411,7 @@ def _summarize_workers(
                 name=name,
                 steps=sum(map(count_merged, own)),
                 samples=_count_worker_samples(own, micro_batch),
-                spells=_find_spans(own),
+                spells=_locate_span(own, chain) if local and local.is_uneven else _find_spans(own),
                 came=came.get(name, "from the start" if first_step <= 1 else "joined"),
                 went=went.get(name, "present at the end"),
             )
@@ -457,6 +482,15 @@ def _find_spans(rows: Sequence[Row]) -> tuple[tuple[float, float], ...]:
             spans.append([])
         spans[-1].append(row)
     return tuple(_make_span(span) for span in spans)
+
+
+def _locate_span(rows: Sequence[Row], chain: Sequence[Row]) -> tuple[tuple[float, float]]:
+    """Return the run's samples from a worker's first row to its last. It may skip step numbers."""
+    first, last = (
+        chain[min(bisect_left(chain, time, key=lambda row: row["time"]), len(chain) - 1)]
+        for time in (get_first(rows[0], "time"), rows[-1]["time"])
+    )
+    return ((float(first["from"]), float(last["to"])),)
 
 
 def _make_span(rows: Sequence[Row]) -> tuple[float, float]:

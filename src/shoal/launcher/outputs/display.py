@@ -9,6 +9,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 from shoal._support.format import format_duration
@@ -115,10 +116,7 @@ class RunStatusTracker:
     def update(self, members: Sequence[WorkerRecord], now: float) -> RunStatus:
         """Return the status at ``now``, based on the most advanced report."""
         row: Row = max((m.row for m in members), key=_measure_progress, default={})
-        samples = get_number(row, "samples", 0)
-        # Under a sync rule, `samples` moves only at sync points, which can be an epoch apart.
-        estimates = (get_number(m.row, "estimated_samples", 0) for m in members)
-        samples = max([samples, *estimates])
+        samples, total_samples = _count_samples(members)
         workers = int(get_number(row, "workers", 0)) if get_number(row, "commits", 0) > 0 else 0
         trained = [m for m in members if m.commits > 0]
         groups = group_sizes(trained, self._groups) if self._groups else []
@@ -136,15 +134,37 @@ class RunStatusTracker:
             spares=spares,
             step=get_number(row, "step", 0),
             samples=samples,
-            total_samples=get_number(row, "total_samples", None),
+            total_samples=total_samples,
             rate=self._throughput.update(samples, present, now),
         )
         return self.latest
 
 
-def _measure_progress(row: Row) -> float:
-    """In restart mode, workers count only steps."""
-    return get_number(row, "step" if "attempt" in row else "samples", -1)
+def _measure_progress(row: Row) -> tuple[float, float]:
+    """In restart mode, workers count only steps. Under a sync rule, only steps move between sync points."""
+    step = get_number(row, "step", -1)
+    return step if "attempt" in row else get_number(row, "samples", -1), step
+
+
+def _count_samples(members: Sequence[WorkerRecord]) -> tuple[float, float | None]:
+    """Return the samples that were trained and those planned. Each group counts those of its own part."""
+    samples = 0
+    totals: list[float] = []
+    for group in {member.group for member in members}:
+        rows = [member.row for member in members if member.group == group]
+        newest = max(rows, key=_measure_progress)
+        cursor = get_number(newest, "samples", 0)
+        # Under a sync rule, `samples` moves only at sync points, which can be an epoch apart. Each worker's
+        # estimate assumes that the others are as fast, so their mean is right at any speeds.
+        estimates = [
+            get_number(row, "estimated_samples", cursor) if row.get("samples") == cursor else cursor
+            for row in rows
+            if "lr" in row or "estimated_samples" in row  # It has trained.
+        ]
+        samples += max(cursor, round(fmean(estimates or [cursor])))
+        if (total := get_number(newest, "total_samples", None)) is not None:
+            totals.append(total)
+    return samples, sum(totals) if totals else None
 
 
 def progress_line(status: RunStatus) -> str:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import json
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import dropwhile, pairwise, takewhile
 from pathlib import Path
 from statistics import median
@@ -28,6 +29,7 @@ from shoal.launcher.outputs.lineage import (
     count_unlogged_steps,
     sample_coverage,
 )
+from shoal.launcher.outputs.local_steps import LocalSteps, ReadMetrics
 from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
 from shoal.launcher.outputs.worker_time import summarize_worker_time
@@ -119,16 +121,31 @@ def format_goal(result: Mapping[str, Any]) -> str:
     )
 
 
-def _find_last_start(events: Sequence[Row]) -> float:
-    """Return the time of the last start. A takeover that adopted the workers discarded no steps."""
+def _list_starts(events: Sequence[Row]) -> list[float]:
+    """List the times of the starts. A takeover that adopted the workers discarded no steps."""
     starts = [event for event in _select(events, *NEW_STARTS) if not event.get("adopted")]
-    return max((get_number(event, "time", 0) for event in starts), default=0.0)
+    return [get_number(event, "time", 0) for event in starts]
 
 
-def select_committed(metrics: Iterable[Row], events: Sequence[Row]) -> list[Row]:
+def _find_last_start(events: Sequence[Row]) -> float:
+    return max(_list_starts(events), default=0.0)
+
+
+def select_committed(
+    metrics: Iterable[Row], events: Sequence[Row], ends: Container[object] | None = None
+) -> list[Row]:
     """Return the steps that led to the run's state. The summary and the report both describe these."""
     fleet_times = [get_number(event, "time", 0) for event in _select(events, "next_fleet")]
-    return committed_rows(metrics, since=_find_last_start(events), fleet_times=fleet_times)
+    return committed_rows(metrics, _find_last_start(events), ends, fleet_times)
+
+
+def find_local_steps(
+    read: ReadMetrics, metrics: Sequence[Row], events: Sequence[Row], chain: Sequence[Row]
+) -> LocalSteps | None:
+    """Return all workers' steps if the committed ``chain`` has only one worker's, as under a sync rule."""
+    if not chain or "local" not in chain[-1]:
+        return None
+    return LocalSteps(read, metrics, events, _list_starts(events))
 
 
 def build_summary(
@@ -150,6 +167,9 @@ def build_summary(
     metrics, ids = merge_workers(read_metrics(run_dir))
     since = _find_last_start(events)
     chain = select_committed(metrics, events)
+    local = find_local_steps(partial(read_metrics, run_dir), metrics, events, chain)
+    if local and not local.has_groups:
+        chain = local.combine(chain)
     expected = _expected_samples(events)
     used, repeated, missed = sample_coverage(chain, expected)
     account = _sample_totals(events, since)

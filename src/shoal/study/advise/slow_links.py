@@ -330,8 +330,8 @@ def compare_for_run(
         rules = [_read_rule(other, workers, run) for other in compared]
         losses = [data.steps.loss for data in (run, *compared)]
         loss, (steps, *counts) = count_steps_to_common_loss(losses, max(h for _, h in rules))
-        for (name, period), count in zip(rules, counts, strict=True):
-            runs[name].append((period, count))
+        for (name, period), count, other in zip(rules, counts, compared, strict=True):
+            runs[name].append((period, count * _measure_step_share(other)))
         goal = f"a training loss of {loss:.4g}, which all runs reach. Longer training favors longer periods"
     model = get_section(run.config, "model")
     size = 4 * parameters if parameters else model.get("trained_bytes")
@@ -375,6 +375,14 @@ def _read_program(run: RunData) -> Sequence[str]:
     adapt = starts[-1]["overrides"].get("adapt") if starts else None
     path, *arguments = map(str, command)
     return ScriptCommand(path, tuple(arguments), is_module, adapt).words
+
+
+def _measure_step_share(run: RunData) -> float:
+    """A run counts its fastest worker's steps, and the model those of equally fast workers."""
+    if run.config.get("trigger", "fixed") == "fixed":
+        return 1.0
+    made = sum(worker.steps for worker in run.workers)
+    return made / float(run.steps.workers.sum())
 
 
 def _read_rule(other: RunData, workers: int, run: RunData) -> tuple[str, int]:
