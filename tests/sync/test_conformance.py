@@ -24,8 +24,12 @@ CASES: list[tuple[str, dict[str, Any]]] = [
     ("leader", {"sync_every": 3, "global_sync_every": 3, "pull": 0.5, "verify": True}),
     ("leader", {"sync_every": 4, "global_sync_every": 4, "pull": 0.25, "anchor": 0.5}),
     ("leader_gated", {"sync_every": 4, "outer_lr": 0.5, "outer_momentum": 0.5, "pull": 0.25}),
+    (
+        "leader_gated",
+        {"sync_every": 4, "outer_lr": 0.5, "outer_momentum": 0.5, "pull": 0.25, "margin": 0.5},
+    ),
     ("leader_gated", {"sync_every": 3, "outer_momentum": 0.5, "margin": 2.0, "verify": True}),
-    ("leader_gated", {"sync_every": 2, "outer_momentum": 0.5, "density": 0.5}),
+    ("leader_gated", {"sync_every": 2, "outer_momentum": 0.5, "density": 0.5, "margin": 0.5}),
     ("easgd", {"sync_every": 4}),
     ("easgd", {"sync_every": 1, "beta": 0.5, "alpha": 0.25, "synchronous": True}),
     ("easgd", {"sync_every": 4, "beta": 0.43, "synchronous": True}),
