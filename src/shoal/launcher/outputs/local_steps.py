@@ -71,7 +71,7 @@ class LocalSteps:
         samples, losses = self._sum_rows(chain, "time" if self.is_uneven else "step")
         chain = [{**row, **loss} for row, loss in zip(chain, losses, strict=True)]
         if not self.is_uneven:
-            return chain
+            return list(chain)
         totals = list(accumulate(samples, initial=0.0))
         if self.has_groups:
             chain = self._add_groups(chain)
@@ -171,7 +171,8 @@ class LocalSteps:
             while changes and changes[-1][0] <= row["time"]:
                 _, group, workers, global_batch = changes.pop()
                 sizes[group] = workers, global_batch
-            workers, global_batch = map(sum, zip(*sizes.values(), strict=True))
+            workers = sum(size[0] for size in sizes.values())
+            global_batch = sum(size[1] for size in sizes.values())
             added.append({**row, "workers": workers, "global_batch": global_batch})
         return added
 
