@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import accelerate
@@ -84,6 +85,43 @@ def lightning_leader(interval):
     trainer.fit(Scalar(), DataLoader(torch.ones(32), 4), DataLoader(torch.ones(16), 4))
     weight = torch.load(saver.best_model_path)["state_dict"]["weight"].item()
     return weight, float(saver.best_model_score) if float(interval) else (weight - 1) ** 2
+
+
+class Uneven(Scalar):
+    """Its loss stays 1, and the primary is the slow worker."""
+
+    def forward(self, labels):
+        time.sleep(0.03 if WORKER == "w0" and self.training else 0.01)
+        return {"loss": self.weight * 0 + 1}
+
+    def on_validation_end(self):
+        self.validations = [*getattr(self, "validations", []), self.current_epoch]
+
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+
+def transformers_uneven(_):
+    """Takes its sync rule from the command line."""
+    arguments = transformers.TrainingArguments(
+        "out", **QUIET, per_device_train_batch_size=2, logging_steps=5, save_steps=20
+    )
+    trainer = transformers.Trainer(Uneven(), arguments, train_dataset=[{"labels": 1.0}] * 120)
+    elastic(trainer).train()
+    return {
+        "steps": trainer.state.global_step,
+        "saved": sorted(int(path.name.split("-")[1]) for path in Path("out").glob("checkpoint-*")),
+        "losses": [row["loss"] for row in trainer.state.log_history if "loss" in row],
+        "lr_share": trainer.lr_scheduler.get_last_lr()[0] / arguments.learning_rate,
+    }
+
+
+def lightning_uneven(_):
+    """Takes its sync rule from the command line."""
+    trainer, module = L.Trainer(strategy=ShoalStrategy(), max_epochs=3, logger=False), Uneven()
+    trainer.fit(module, DataLoader(torch.ones(120), 2), DataLoader(torch.ones(8), 4))
+    return module.validations, trainer.optimizers[0].param_groups[0]["lr"]
 
 
 def lightning_resumes(_):
@@ -339,9 +377,12 @@ def launch(directory, case):
         for process in ranks:
             process.start()
         return
+    function, _, argument = case.partition("-")
+    is_uneven = function.endswith("_uneven")
     forked.main(
         [
             "run",
+            *(["--sync", f"leader:sync_every=8,trigger={argument}"] if is_uneven else []),
             "--workers",
             "2:2",
             "--no-report",

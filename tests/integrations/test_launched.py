@@ -83,3 +83,21 @@ def test_checkpoints_under_sync_rules(launch):
             assert weight == pytest.approx(1, abs=0.1), case
             assert best_loss == pytest.approx((weight - 1) ** 2, abs=1e-6), case
     assert resumed == [[16, 3, 3]] * 2
+
+
+@pytest.mark.parametrize(
+    "trigger", ["total-count", pytest.param("background", marks=pytest.mark.release_check)]
+)
+def test_trainers_follow_the_fleet_if_workers_differ_in_speed(launch, trigger):
+    transformers, lightning = launch(
+        f"transformers_uneven-{trigger}", f"lightning_uneven-{trigger}"
+    )
+    primary = transformers[0]
+    # It saves once for each multiple of 20, also for one that it skips, and perhaps at the end.
+    intervals = [step // 20 for step in primary["saved"] if step < primary["steps"] - 8]
+    assert intervals == list(range(1, len(intervals) + 1))
+    assert len(intervals) >= primary["steps"] // 20 - 1 > 3
+    for worker in transformers:
+        assert worker["losses"] == pytest.approx([1.0] * len(worker["losses"]))
+        assert worker["lr_share"] < 0.1
+    assert lightning == [[[0, 0, 1, 2], 0.2 / 8]] * 2  # The first validation is the sanity check.

@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import subprocess
+from pathlib import Path
 
 from shoal.launcher.rundir import read_events
 from tests.launcher.supervised import until
@@ -74,11 +75,19 @@ class TwoMachines:
     def kill_leader(self, workers):
         """Kill the leader of a round, and wait until its replacement takes part in one."""
         leader = self.wait_for_rounds(workers)["leader"]
-        pids = {row["worker"]: row["pid"] for row in self.list_events("worker_started")}
         joins = len(self.list_events("join"))
-        os.kill(pids[leader], signal.SIGKILL)
+        os.kill(self._find_pid(leader), signal.SIGKILL)
         self.wait_until(lambda: len(self.list_events("join")) > joins, "the replacement's join")
         return self.wait_for_rounds(workers)
+
+    def _find_pid(self, worker):
+        """The events have no pid of another machine's worker, so find the process that writes its log."""
+        log = self._directory / "run" / "logs" / f"{worker}.log"
+        for output in Path("/proc").glob("[0-9]*/fd/1"):
+            with contextlib.suppress(OSError):
+                if output.samefile(log):
+                    return int(output.parts[2])
+        raise AssertionError(f"No process writes {log}.")
 
     def wait(self):
         return [launcher.wait(SECONDS) for launcher in self.launchers]

@@ -16,6 +16,7 @@ import logging
 import math
 import os
 import sys
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, replace
@@ -54,6 +55,7 @@ from shoal.fleet.step.batch_policy import (
     batch_policy,
     find_imposed_policy,
 )
+from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.manual_updates import ManualUpdates
@@ -315,6 +317,7 @@ class TrainerRun:
         self.has_started = False
         self.keeps_ranks_whole = False
         self.zeroed: set[int] = set()
+        self._fleet_batches: int | None = None  # before the open step; see _note_fleet_batches
         self._received: Any = None
         self._saves_as_primary = True
 
@@ -423,6 +426,7 @@ class TrainerRun:
             if not repeats_epoch_end:
                 self.fleet._session.epochs.leave_body_to_trainer()
             self.fleet._joins_when_read = False
+            self.fleet._session.steps.on_ranks_used.append(self._note_fleet_batches)
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             may_continue = may_join_a_run() or bool(self._options.get("resume"))
             self.files = FrameworkFiles(self.fleet, may_continue=may_continue)
@@ -836,9 +840,33 @@ class TrainerRun:
                 self.fleet._held_batch.warn_about_hook(hook)
                 return
 
+    def _note_fleet_batches(self) -> None:
+        """Estimate the epoch's batches so far, where a worker's own steps do not tell them.
+
+        Under a sync rule the workers may differ in speed, and they train a lost worker's samples again.
+        """
+        session = self.fleet._session
+        executor = session.executor
+        is_countable = self.epoch_batches < math.inf and not (self._limit_steps or self.growth)
+        if not (isinstance(executor, LocalStepExecutor) and session.steps.in_step and is_countable):
+            return
+        offset = session.progress.offset
+        boundaries = self.source.reader.boundaries
+        synced = bisect_left(boundaries, offset) if boundaries else offset // self.batch_size
+        self._fleet_batches = synced + executor.clock.since // self.batch_size
+
+    def _follow_fleet(self, batches: int) -> int:
+        """Return how far a step of nominally that many batches moves the position, which never goes back."""
+        if self._fleet_batches is None:
+            return batches
+        if self.fleet.epoch > self.position.epoch or self.batches_left <= batches:
+            return int(self.batches_left)
+        return max(0, self._fleet_batches + batches - self.position.batches)
+
     def advance(self, batches: int) -> int:
         """Count one step over ``batches`` batches, and return the reference steps that it began."""
         position, before = self.position, self._reference_steps
+        batches = self._follow_fleet(batches)
         position.steps += 1
         position.validated_batches = 0
         position.batches += int(min(batches, self.batches_left))

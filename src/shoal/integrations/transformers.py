@@ -425,23 +425,43 @@ class ShoalTrainer(Trainer):
         if not run.workers.step_together:
             flos *= min(step_batches, run.batches_left) / len(step)
         self.current_flos += flos
-        self._tr_loss += 0.0 if math.isnan(step.loss) else step.loss
+        skipped_steps = 0
+        if (
+            not run.workers.has_equal_step_counts
+        ):  # A round has given it the fastest worker's count.
+            skipped_steps = max(0, run.fleet.step_count - state.global_step - 1)
+        # Trainer divides this sum by the difference of the step counts.
+        self._tr_loss += 0.0 if math.isnan(step.loss) else step.loss * (1 + skipped_steps)
         reference_steps = run.advance(step_batches)
         has_overflowed = run.fleet.loss_scale < loss_scale
         if is_stepped and not has_overflowed:
             if args.max_steps > 0:
-                reference_steps = run.count_limited_steps(reference_steps)
+                reference_steps = run.count_limited_steps(reference_steps) + skipped_steps
             for _ in range(reference_steps):
                 self.lr_scheduler.step()
         state.global_step = run.fleet.step_count
         state.epoch = run.position.epoch + run.position.batches / run.epoch_batches
         self._update_max_steps()
         self._call_event("on_step_end")
+        self._make_up_for(skipped_steps)
         if run.is_at_advised_end and self.eval_dataset is not None:
             self.control.should_evaluate = True
         if state.global_step >= state.max_steps and not args.num_train_epochs % 1:
             self.control.should_training_stop = False  # The fleet knows the end exactly.
         self._apply_trainer_control()
+
+    def _make_up_for(self, skipped_steps: int) -> None:
+        """Log, evaluate and save if a step that this worker has skipped would have."""
+        args, state, control = self.args, self.state, self.control
+        skipped = range(state.global_step - skipped_steps, state.global_step)
+
+        def was_due(strategy: str, interval: int) -> bool:
+            return strategy == "steps" and interval > 0 and any(n % interval == 0 for n in skipped)
+
+        control.should_log |= was_due(args.logging_strategy, state.logging_steps)
+        control.should_save |= was_due(args.save_strategy, state.save_steps)
+        if args.eval_delay <= state.global_step:
+            control.should_evaluate |= was_due(args.eval_strategy, state.eval_steps)
 
     def _fetch_batches(self, step: TrainingStep) -> tuple[list[Any], list[Any], float]:
         """Return this worker's batches, each one's ``num_items_in_batch`` as in DDP, and the step's FLOPs."""
@@ -541,6 +561,10 @@ class ShoalTrainer(Trainer):
         else:
             spans = [(1, max(0, rest - run.position.batches))]
         steps = sum(count * math.ceil(batches / run.step_batches) for count, batches in spans)
+        is_unfinished = run.fleet.epoch < self.args.num_train_epochs and not self._ends_inside_epoch
+        if is_unfinished and not run.workers.step_together:
+            # The position is an estimate, and Trainer would evaluate and save after each further step.
+            steps = max(1, steps)
         self.state.max_steps = run.fleet.step_count + steps
         if self._ends_inside_epoch:
             run.limit_steps(self.state.max_steps)

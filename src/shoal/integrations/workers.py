@@ -64,6 +64,11 @@ class Workers:
         return self._strategy.session.rounds is None
 
     @property
+    def has_equal_step_counts(self) -> bool:
+        """False under an asynchronous trigger, where the fleet's step count can jump."""
+        return self._strategy.has_equal_step_counts
+
+    @property
     def is_closed(self) -> bool:
         return self._fleet._closed
 

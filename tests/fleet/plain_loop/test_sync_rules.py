@@ -1,5 +1,7 @@
 """Plain loops under sync rules. The oracles are ``fleet.backward``, and the rules in plain PyTorch."""
 
+import json
+import math
 import subprocess
 import sys
 
@@ -7,10 +9,18 @@ import pytest
 import torch
 from torch import nn
 
-from tests.fleet.plain_loop import rule_worker
+from tests.fleet.plain_loop import disturbed_worker, rule_worker
 from tests.fleet.plain_loop.rule_worker import CASES, EPOCHS, PAIRS, PERIOD, flatten
 
 pytestmark = pytest.mark.processes
+
+EVENTS = """
+event = [
+    { at_step = 50, kill = 1, name = "w0" },
+    { at_step = 200, leave = 1 },
+    { at_step = 260, join = 1 },
+]
+"""
 
 
 @pytest.fixture(scope="module")
@@ -104,3 +114,31 @@ def test_a_plain_loop_trains_each_sample_once_per_epoch_without_a_warning(result
 def test_a_fast_worker_may_step_past_the_end_of_its_scheduler(results, trigger):
     fast, slow = (len(seen["batches"]) for seen in results[trigger])
     assert fast > slow + 2 * CASES[trigger].accumulation
+
+
+@pytest.mark.parametrize(
+    "sync",
+    [
+        "diloco:sync_every=4",
+        pytest.param("leader:sync_every=4,trigger=total-count", marks=pytest.mark.release_check),
+        pytest.param("leader:sync_every=4,trigger=background", marks=pytest.mark.release_check),
+    ],
+)
+def test_all_workers_validate_one_model_through_a_kill_a_leave_and_a_join(sync, tmp_path):
+    (tmp_path / "events.toml").write_text(EVENTS)
+    options = ["--workers", "1:3", "--sync", sync, "--script", "events.toml", "--run-dir", "run"]
+    command = [sys.executable, "-m", "shoal", "run", "--no-report", *options]
+    done = subprocess.run(
+        [*command, disturbed_worker.__file__], cwd=tmp_path, capture_output=True, text=True
+    )
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    assert [line for line in output.splitlines() if "warning" in line.lower()] == []
+    assert (tmp_path / "w3.jsonl").exists()
+    rows = {line for log in tmp_path.glob("w*.jsonl") for line in log.read_text().splitlines()}
+    rows = sorted(map(json.loads, rows), key=lambda row: row["epoch"])
+    epochs = disturbed_worker.EPOCHS
+    assert [row["epoch"] for row in rows] == list(range(epochs))
+    rates = [0.005 * (1 + math.cos(math.pi * (epoch + 1) / epochs)) for epoch in range(epochs)]
+    assert [row["lr"] for row in rows] == pytest.approx(rates)
+    assert rows[-1]["accuracy"] > 0.8

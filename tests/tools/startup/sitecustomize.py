@@ -26,6 +26,8 @@ def wait_at_each_step(module):
         )
         while (CONTROL / f"hold-{state.global_step}").exists():
             time.sleep(0.02)
+        if (CONTROL / "slow").exists():
+            time.sleep(0.5)
 
     module.DefaultFlowCallback.on_step_begin = on_step_begin
 

@@ -29,7 +29,6 @@ def can_retry_in_place(loop: TrainingLoop, step: TrainingStep) -> bool:
     workers = step.plan.membership.workers
     return (
         getattr(session.world, "min_workers", 1) >= workers > 1
-        and session.rounds is None
         and set(step.plan.all_shares) == {1}
         and not executor.retains_graph
         and not executor.depends_on_peers

@@ -812,9 +812,8 @@ class PeriodicStrategy(SyncStrategy):
         session = self.session
         if not self._is_plain or session.member.has_left:
             return
-        if not (
-            self.rounds.reduces or session.member.is_alone
-        ):  # Otherwise all replicas are equal.
+        are_replicas_equal = self.rounds.reduces and not self.rounds.auxiliary.has_norm
+        if not (are_replicas_equal or session.member.is_alone):
             self.output_model(self.rounds.default_output, exchange=True)
         self._show_output()
 
@@ -858,6 +857,9 @@ class PeriodicStrategy(SyncStrategy):
         if self.rounds.reduces:
             return self.executor.model  # replicas are equal
         self._finish_step()
+        served = self.outputs.served.get(which)
+        if served and served.step == self.progress.step and not self.has_equal_step_counts:
+            return served.model  # A faster peer has asked for it in this step's sync point.
         has_steps = not (self.session.epochs.is_over or self.progress.stopped or self.world.left)
         self._catch_up(evaluates=has_steps)
         if has_steps:
