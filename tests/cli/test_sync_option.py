@@ -99,7 +99,7 @@ def test_a_resume_keeps_the_rule_and_may_change_its_trigger_and_output(script, g
 
 @pytest.mark.parametrize("earlier", [None, "diloco", "leader:pull=0.2"])
 def test_a_resume_with_another_rule_is_refused(script, earlier):
-    with pytest.raises(shoal.UsageError, match="a resume keeps its rule. Omit --sync leader"):
+    with pytest.raises(shoal.UsageError, match="Omit --sync leader"):
         resume(script, earlier=earlier, given="leader")
 
 

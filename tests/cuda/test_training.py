@@ -188,6 +188,17 @@ def compute_loss(weights):
     return torch.nn.functional.cross_entropy(model(x), y).item()
 
 
+@pytest.mark.parametrize("rule", ["leader", "diloco"])
+def test_a_disturbed_port_learns_under_a_sync_rule(tmp_path, rule):
+    job = Job(tmp_path, "ddp", TRAININGS["ddp"].edits)
+    arguments = "--batch 4 --accumulation 2 --fp16-compiled"
+    disturb(job, f"--sync {rule}:sync_every=2 train.py {arguments}", workers=3, fewer_workers=2)
+    first_loss = compute_loss(task.make_classifier().state_dict())
+    assert compute_loss(job.read_weights()) < first_loss - 0.1
+    assert job.read_summary()["samples_missed"] == 0
+    assert list_warnings(job) == []
+
+
 @pytest.mark.parametrize("rule", ["Leader", "DiLoCo", "SparseLoCo"])
 def test_a_disturbed_sync_rule_learns_as_under_torchrun(tmp_path, rule):
     """The weights depend on who took part in each round, so only the loss can be compared."""

@@ -378,11 +378,15 @@ def launch(directory, case):
             process.start()
         return
     function, _, argument = case.partition("-")
-    is_uneven = function.endswith("_uneven")
+    options = []
+    if function.endswith("_uneven"):
+        options = ["--sync", f"leader:sync_every=8,trigger={argument}"]
+    elif argument == "local_sgd":
+        options = ["--sync", "local_sgd:sync_every=1"]
     forked.main(
         [
             "run",
-            *(["--sync", f"leader:sync_every=8,trigger={argument}"] if is_uneven else []),
+            *options,
             "--workers",
             "2:2",
             "--no-report",

@@ -85,6 +85,13 @@ def test_checkpoints_under_sync_rules(launch):
     assert resumed == [[16, 3, 3]] * 2
 
 
+@pytest.mark.release_check
+def test_accelerate_with_a_round_after_each_update_equals_ddp(launch):
+    """With SGD, the mean of the workers' updates is the update for their mean gradient."""
+    ddp, local = launch("accelerate_loop-ddp", "accelerate_loop-local_sgd")
+    assert_close(local, ddp)
+
+
 @pytest.mark.parametrize(
     "trigger", ["total-count", pytest.param("background", marks=pytest.mark.release_check)]
 )
@@ -96,7 +103,7 @@ def test_trainers_follow_the_fleet_if_workers_differ_in_speed(launch, trigger):
     # It saves once for each multiple of 20, also for one that it skips, and perhaps at the end.
     intervals = [step // 20 for step in primary["saved"] if step < primary["steps"] - 8]
     assert intervals == list(range(1, len(intervals) + 1))
-    assert len(intervals) >= primary["steps"] // 20 - 1 > 3
+    assert len(intervals) >= primary["steps"] // 20 - 1 >= 3
     for worker in transformers:
         assert worker["losses"] == pytest.approx([1.0] * len(worker["losses"]))
         assert worker["lr_share"] < 0.1

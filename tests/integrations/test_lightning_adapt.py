@@ -69,6 +69,7 @@ def runs(tmp_path_factory):
         *interrupt("padded", 3, workers=3),
         *interrupt("manual_split", 3, workers=3),
         ("ported", "--workers 2:2", "ported= even even_sequential"),
+        ("diloco", f"{ADAPT} 2:2 --sync diloco:sync_every=2", "even"),
         ("fsdp", f"{ADAPT} 1", "hydra= fsdp"),
     )
 
@@ -100,7 +101,7 @@ def test_a_resume_at_another_size_equals_ddp(runs, case):
     runs.assert_equals_ddp(case, case)
 
 
-@pytest.mark.parametrize("folder", ["calm", "kills", "limited"])
+@pytest.mark.parametrize("folder", ["calm", "kills", "limited", "diloco"])
 def test_no_warning_is_printed(runs, folder):
     assert runs.list_warnings(folder) == []
 
@@ -110,6 +111,13 @@ def test_a_ported_script_has_the_order_of_ddp(runs, case):
     own, ddp = (runs.read(folder, case)["state"] for folder in ("ported", "ddp"))
     for name in ("layers.0.weight", "layers.1.weight", "average"):
         assert_close(own[name], ddp[name])
+
+
+def test_a_sync_rule_from_the_command_line_writes_the_files_of_ddp(runs):
+    own, ddp = runs.read("diloco", "even"), runs.read("ddp", "even")
+    assert "DiLoCo" in runs.read_output("diloco")
+    assert own["files"] == ddp["files"]
+    assert own["state"] != ddp["state"]
 
 
 def test_fsdp_is_refused_with_a_command_although_the_script_catches_errors(runs):

@@ -73,11 +73,15 @@ def test_two_workers_match_plain_pytorch(path, length):
 
 
 @pytest.mark.processes
-def test_run_command_trains_a_recipe_file(path):
-    command = [sys.executable, "-m", "shoal", "run", "--no-report", "--workers", "2", path.name]
+@pytest.mark.parametrize("options", [[], ["--sync", "diloco:sync_every=1"]], ids=["", "sync"])
+def test_run_command_trains_a_recipe_file(path, options):
+    options = ["--no-report", "--workers", "2", *options]
+    command = [sys.executable, "-m", "shoal", "run", *options, path.name]
     done = subprocess.run(command, cwd=path.parent, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     run = path.parent / "runs/mine-1"
     events = map(json.loads, (run / "events.jsonl").read_text().splitlines())
     assert [e["name"] for e in events if e["kind"] == "evaluate"] == ["val"] * 3 + ["test"]
     assert (run / "model.safetensors").is_file()
+    rule = json.loads((run / "run.json").read_text())["config"].get("sync", "AllReduce()")
+    assert rule.startswith("DiLoCo(sync_every=1," if "--sync" in options else "AllReduce(")

@@ -56,7 +56,9 @@ def test_the_score_is_the_loss_of_the_update_without_the_scalers_factor():
     scaler = torch.amp.GradScaler("cpu")
     losses = []
     with shoal.init(model, optimizer, sync=Leader()) as fleet:
-        for i, x in enumerate(fleet.steps(X, local_batch=4, max_steps=6)):
+        for i, x in enumerate(fleet.steps(X, local_batch=4, max_samples=120)):
+            if i == 6:
+                scores = list(fleet._rounds.score.losses)
             loss = model(x).square().mean() * (math.nan if i == 5 else 1)
             losses.append(loss.item())
             scaler.scale(loss / 2).backward()
@@ -64,7 +66,6 @@ def test_the_score_is_the_loss_of_the_update_without_the_scalers_factor():
                 scaler.step(optimizer)
                 scaler.update()
                 optimizer.zero_grad()
-        scores = list(fleet._rounds.score.losses)
     expected = [sum(losses[i : i + 2]) / 2 for i in (0, 2, 4)]
     assert scores == pytest.approx(expected, nan_ok=True)
     assert all(parameter.isfinite().all() for parameter in model.parameters())

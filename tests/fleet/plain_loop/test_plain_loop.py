@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.scaling import Linear
-from shoal.sync import LocalSGD
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.default_group.launching import launch, run_ranks
 from tests.printed import count_printed
@@ -238,7 +237,6 @@ def update_late(fleet, loss):
 @pytest.mark.parametrize(
     ("options", "batching", "then", "message"),
     [
-        ({"sync": LocalSGD(sync_every=2)}, {}, None, "under a sync rule"),
         ({"scaling": Linear(reference_batch=3)}, {}, update_late, "after its batch has ended"),
         ({"precision": "fp16"}, {}, None, "fp16"),
         ({}, {"local_batch": 12}, None, "several micro-batches"),

@@ -21,6 +21,19 @@ event = [
     { at_step = 260, join = 1 },
 ]
 """
+COLLECTIVES = """\
+import torch, shoal, torch.distributed as dist
+shoal.init_process_group()
+dist.init_process_group("gloo")
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+fleet = shoal.init(model, optimizer)
+for x in fleet.batches(torch.ones(64, 1), local_batch=4):
+    model(x).mean().backward()
+    optimizer.step()
+    dist.all_reduce(torch.ones(1))
+    dist.all_gather([torch.ones(1), torch.ones(1)], torch.ones(1))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -142,3 +155,14 @@ def test_all_workers_validate_one_model_through_a_kill_a_leave_and_a_join(sync, 
     rates = [0.005 * (1 + math.cos(math.pi * (epoch + 1) / epochs)) for epoch in range(epochs)]
     assert [row["lr"] for row in rows] == pytest.approx(rates)
     assert rows[-1]["accuracy"] > 0.8
+
+
+def test_a_collective_inside_an_epoch_is_named_with_its_line(tmp_path):
+    (tmp_path / "train.py").write_text(COLLECTIVES)
+    options = ["--no-report", "--workers", "2:2", "--sync", "leader"]
+    command = [sys.executable, "-m", "shoal", "run", *options, "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    output = done.stdout + done.stderr
+    assert done.returncode == 2, output
+    assert "train.py:10 counts this worker's value for every worker" in output
+    assert "train.py:11 cannot work" in output

@@ -12,7 +12,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 import shoal
 from shoal.distributed.virtual import VirtualWorld
-from shoal.sync import LocalSGD
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.examples.test_guides import find_blocks, run_example, select_side
 from tests.fleet.default_group.launching import launch
@@ -194,7 +193,6 @@ def test_another_size_warns_once(caplog):
 @pytest.mark.parametrize(
     ("options", "total", "message"),
     [
-        ({"sync": LocalSGD(sync_every=2)}, 1, "a sync rule"),
         ({"world": VirtualWorld(2)}, 1, "virtual workers"),
         ({"batch_policy": "constant:8"}, 1, "the constant batch policy"),
         ({"precision": "fp16"}, 1, "own autocast"),

@@ -1,12 +1,17 @@
 """The comparison of one worker, all-reduce and sync rules over a link."""
 
 import json
+import shlex
 from pathlib import Path
 
 import pytest
 
 from shoal.cli import main
 from shoal.errors import UsageError
+from shoal.fleet.overrides.imposed_sync import impose_sync
+from shoal.fleet.strategies.factory import RoundOptions
+from shoal.launcher.worker import module_main
+from shoal.recipes.config import WORKER_SCRIPT
 from shoal.study.advise.slow_links import compare_rules, fit_period, format_rules, model_round
 from shoal.study.advise.step_time import LINKS, parse_link
 from shoal.sync import LocalSGD
@@ -103,7 +108,7 @@ def write_run(name, steps_per_halving, **config):
         {"row": f"r{step}", "parent_row": f"r{step - 1}", "step": step, "commits": step, "rank": 0}
         | {"workers": 2, "global_batch": 64, "time": step / 100, "from": 64 * step - 64}
         | {"to": 64 * step, "loss": 0.5 ** (step / steps_per_halving)}
-        | ({} if config else {"noise": noise})
+        | ({} if "sync" in config else {"noise": noise})
         for step in range(1, 401)
     ]
     Path(name, "metrics").mkdir(parents=True)
@@ -131,3 +136,26 @@ def test_runs_of_a_script_refine_the_period(tmp_path, monkeypatch, capsys):
     assert local["steps"] == pytest.approx(190 * (1 + local["period"] / 40), rel=0.02)
     assert "no built-in sync rule" in advise("--compare=base", code=2)
     assert "on 4 workers" in advise("--compare=h10", "--link-workers=4", code=2)
+
+
+@pytest.mark.parametrize(
+    ("started", "adapt", "program"),
+    [
+        (["fit.py", "--name", "a b"], None, ["fit.py", "--name", "a b"]),
+        ([module_main.__file__, "tool"], "lightning", ["--adapt", "lightning", "-m", "tool"]),
+        ([str(WORKER_SCRIPT), "mine.toml"], None, ["mine.toml"]),
+    ],
+    ids=["script", "module", "recipe"],
+)
+def test_the_advised_command_runs_the_same_program(tmp_path, capsys, started, adapt, program):
+    run = tmp_path / "run"
+    write_run(run, 100, command=["python", *started])
+    start = {"kind": "start", "time": 0.0, "overrides": {"adapt": adapt}}
+    (run / "events.jsonl").write_text(json.dumps(start) + "\n")
+    assert main(["advise", str(run), "--link=100kbit", "--json"]) == 0
+    advice = json.loads(capsys.readouterr().out)
+    words = shlex.split(advice["command"])
+    assert words[:5] == ["shoal", "run", "--workers", "2", "--sync"] and words[6:] == program
+    rule, _ = impose_sync(words[5], RoundOptions())
+    fastest = min(advice["options"][2:], key=lambda option: option["seconds"])
+    assert (rule.name, rule.sync_every) == (fastest["rule"], fastest["period"])

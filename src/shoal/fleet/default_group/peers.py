@@ -386,8 +386,9 @@ class FleetPeers:
             return
         if not call.startswith(("all_reduce", "reduce(")):
             raise UsageError(
-                f"Cannot call {call} inside an epoch under this sync rule, whose workers do not step "
-                "together. Call it after the loop over fleet.batches(), or use all-reduce."
+                f"Workers do not step together under this sync rule, so inside an epoch {call} at "
+                f"{find_script_line()} cannot work. Call it after the loop over fleet.batches(), or "
+                "use all-reduce."
             )
         _log.warning(
             "Workers do not step together under this sync rule, so inside an epoch %s at %s "
