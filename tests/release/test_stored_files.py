@@ -33,6 +33,11 @@ RESUMES = {
     "0.6.0": scenarios.RESUMES_0_6,
 }
 each_release = pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+# At each round of a stored run. Each group had trained 16, 32, ... when it got there.
+SAMPLES_OF_BOTH_GROUPS = {
+    "0.5.0": [29.853212744, 61.671683705, 93.001538680, 128.820825595, 160.884858071],
+    "0.6.0": [30.865050216, 61.902228540, 94.394293410, 126.462456326, 162.173047133],
+}
 
 
 def unpack(name, release="0.1.0"):
@@ -204,11 +209,10 @@ def assert_matches_except(actual, expected, keys):
 def test_run_logs_open(release, mode):
     unpack(f"run_{mode}", release)
     expected = load_result("run_logs", release)[mode]
-    if mode == "groups" and release in ("0.5.0", "0.6.0"):
+    if mode == "groups" and release in SAMPLES_OF_BOTH_GROUPS:
         # These releases record each worker's samples, but their reports counted only one group's.
-        expected["rounds"] = [
-            {key: value for key, value in row.items() if key != "at"} for row in expected["rounds"]
-        ]
+        for row, samples in zip(expected["rounds"], SAMPLES_OF_BOTH_GROUPS[release], strict=True):
+            row["at"] = samples
         expected["workers"] = ["w0", "w1"]
     assert_matches(scenarios.read_run_logs(), expected)
 

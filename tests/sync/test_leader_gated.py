@@ -9,11 +9,14 @@ import torch
 
 from benchmarks.sync import faulty_worker
 from shoal.errors import DivergedError, UsageError
+from shoal.fleet.sync.rounds.events import ExclusionWatch
+from shoal.simulation import checkpoint
 from shoal.simulation.config import ClusterEvent, SimulationConfig
 from shoal.simulation.faults import WorkerFault
 from shoal.simulation.simulate import simulate
 from shoal.simulation.training import OptimizerConfig
 from shoal.sync import DiLoCo, LeaderGated, Signals, SparseLoCo, Stacked
+from shoal.sync.base import Event
 from shoal.sync.scoring import UNKNOWN
 from shoal.testing.sync_task import run
 from shoal.workloads.load import load_workload
@@ -169,7 +172,29 @@ def test_the_default_opens_a_state_with_the_earlier_default_margin(stored, opens
     with nullcontext() if opens else pytest.raises(UsageError, match="margin"):
         rounds.load_state_dict(state)
         rounds.observe(lr=0.1, loss=1.0, samples=1)
-        assert rounds.steps == 1
+        assert (rounds.steps, rounds.rule.margin) == (1, stored)
+
+
+def test_only_a_lasting_exclusion_is_reported(caplog):
+    watch = ExclusionWatch()
+    for excluded in [[1, 2]] * 7 + [[2]] + [[1, 2]] * 7:
+        watch.observe((Event(kind="round", step=0, values={"excluded": excluded}),), {2: "w5"})
+    (message,) = caplog.messages
+    assert "updates of w5 in 8 rounds in a row" in message
+
+
+def test_a_simulation_checkpoint_of_an_earlier_release_keeps_its_margin(tmp_path):
+    default, fixed = (
+        SimulationConfig(workload=load_workload("digits_mlp"), rule=rule, samples=64)
+        for rule in (LeaderGated(), LeaderGated(margin=0.5))
+    )
+    earlier = tmp_path / f"simulation-{checkpoint._hash_configuration(fixed)}.pt"
+    paths = [checkpoint.SimulationCheckpoint(tmp_path, one).path for one in (default, fixed)]
+    assert len({earlier, *paths}) == 3
+    earlier.touch()
+    for setup in (default, fixed):
+        found = checkpoint.SimulationCheckpoint(tmp_path, setup)
+        assert (found.path, found._setup.rule.margin) == (earlier, 0.5)
 
 
 def test_a_round_without_finite_weights_diverges():

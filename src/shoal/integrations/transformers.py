@@ -426,9 +426,8 @@ class ShoalTrainer(Trainer):
             flos *= min(step_batches, run.batches_left) / len(step)
         self.current_flos += flos
         skipped_steps = 0
-        if (
-            not run.workers.has_equal_step_counts
-        ):  # A round has given it the fastest worker's count.
+        if not run.workers.has_equal_step_counts:
+            # A round has given it the fastest worker's count.
             skipped_steps = max(0, run.fleet.step_count - state.global_step - 1)
         # Trainer divides this sum by the difference of the step counts.
         self._tr_loss += 0.0 if math.isnan(step.loss) else step.loss * (1 + skipped_steps)

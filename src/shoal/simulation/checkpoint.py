@@ -12,6 +12,7 @@ import hashlib
 import logging
 import re
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -22,6 +23,7 @@ from shoal.simulation.cluster import Scheduler
 from shoal.simulation.config import SimulationConfig
 from shoal.simulation.training import EagerTrainer
 from shoal.sync.leader import Leader
+from shoal.sync.leader_gated import EARLIER_MARGIN, LeaderGated
 from shoal.workloads.batches import GeneratorStates, hash_batch
 from shoal.workloads.fingerprint import describe_code
 
@@ -47,7 +49,7 @@ class SimulationCheckpoint:
         self._obstacle: Exception | None = None
         try:
             with self._generators.replay():  # Hashing reads samples.
-                name = _hash_configuration(setup)
+                self._setup, name = _choose_name(directory, setup)
         except Exception as error:  # such as for a sparse tensor
             name, self._obstacle = "unknown", error
         self.path = directory / f"simulation-{name}.pt"
@@ -94,14 +96,28 @@ class SimulationCheckpoint:
         self.path.unlink(missing_ok=True)
 
 
+def _choose_name(directory: Path, setup: SimulationConfig) -> tuple[SimulationConfig, str]:
+    """Return the configuration to simulate, and the name of its checkpoint.
+
+    A checkpoint of shoal 0.6 or earlier keeps the default margin that ``LeaderGated`` had then.
+    """
+    rule = setup.rule
+    if not isinstance(rule, LeaderGated) or rule.margin not in (None, EARLIER_MARGIN):
+        return setup, _hash_configuration(setup)
+    earlier = replace(setup, rule=replace(rule, margin=EARLIER_MARGIN))
+    name = _hash_configuration(earlier)
+    if (directory / f"simulation-{name}.pt").exists():
+        return earlier, name
+    return setup, f"{name}-{'fixed' if rule.margin else 'measured'}"
+
+
 def _hash_configuration(setup: SimulationConfig) -> str:
     settings = vars(setup) | {"workload": setup.workload.fingerprint}
     model = setup.workload.build(setup.seed)
     optimizer = type(setup.optimizer.spec.build(model.named_parameters()))
     rule = setup.rule
-    if isinstance(
-        rule, Leader
-    ):  # Earlier releases lack this field, which a simulation does not use.
+    if isinstance(rule, Leader):
+        # Earlier releases lack this field, which a simulation does not use.
         rule = copy.copy(rule)
         vars(rule).pop("output", None)
     code = [describe_code(part) for part in (rule, setup.schedule, optimizer)]

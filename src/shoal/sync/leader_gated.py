@@ -29,12 +29,12 @@ from shoal.sync.wire import average_weights, sending_changes
 
 _ERROR_DECAY = 0.95  # SparseLoCo's
 _MAX_UPDATE_RATIO = 5.0  # Healthy updates of a few small batches can differ almost fourfold.
-_MAX_GAP_RATIO = (
-    3.0  # The worst healthy score is about twice as far from the best as the median is.
-)
-_MARGIN_FACTOR = (
-    1.5  # Near a loss of zero, a few batches decide a score, and most windows have none.
-)
+# The worst healthy score is about twice as far from the best as the median is.
+_MAX_GAP_RATIO = 3.0
+# Near a loss of zero, a few batches decide a score, and most windows have none.
+_MARGIN_FACTOR = 1.5
+EARLIER_MARGIN = 0.5
+"""The default up to shoal 0.6, which stored runs keep."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -115,9 +115,10 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
     Note:
         - Training losses do not show damage from a period's last step. Scores from ``Fleet.probe`` do.
         - A falsely low score can exclude every healthy worker, which ``verify`` prevents.
-        - The measured margin assumes that a probe's loss has the scale of the training loss.
-        - Set a ``margin`` if the ``round`` events keep listing a healthy worker as ``excluded``, as they
-          may if its data are harder. If its updates are five times as large, use :class:`DiLoCo`.
+        - The measured margin assumes that most workers are healthy, and that a probe's loss has the scale
+          of the training loss.
+        - A warning names a worker that is excluded in eight rounds in a row. Set a ``margin`` if it is
+          healthy, and only has harder data. If its updates are five times as large, use :class:`DiLoCo`.
         - The output model ``"mean"`` and pooled BatchNorm statistics include excluded workers, and a
           checkpoint can hold such a worker's optimizer state.
     """

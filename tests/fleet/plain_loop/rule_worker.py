@@ -1,6 +1,8 @@
 """A ported DDP script that trains one fleet for each case, and saves what each worker has seen."""
 
+import copy
 import logging
+import math
 import sys
 import time
 from contextlib import nullcontext
@@ -34,6 +36,8 @@ class Case:
     has_scaler: bool = False
     optimizers: int = 1
     poisoned_step: int | None = None
+    decay: str = ""
+    evaluates: bool = False
     options: dict = field(default_factory=dict)
 
 
@@ -49,11 +53,14 @@ PAIRS = {
     "warm_up": {"sync": LocalSGD(sync_every=PERIOD, warmup_steps=4)},
     "two_optimizers": {"sync": DILOCO, "optimizers": 2},
     "not_finite": {"sync": LEADER, "has_scaler": True, "poisoned_step": 2},
+    "evaluates": {"sync": DILOCO, "evaluates": True},
     "schedule": {"sync": DILOCO, "options": {"schedule": shoal.schedules.cosine()}},
     "declared_accumulation": {"sync": LEADER, "local_batch": 2 * BATCH, "samples": 80},
 }
 """The settings with which a plain loop and ``fleet.backward`` must end with the same weights."""
 ACCUMULATING = {"style": "plain", "accumulation": 2, "has_scaler": True}
+UNEVEN = {"one_cycle": "background", "cosine": "total-count", "own_cosine": "total-count"}
+"""The decays that are planned for workers of equal speed, and the triggers under which those differ."""
 CASES = {
     **{
         f"{name}-{style}": Case(style, **settings)
@@ -66,8 +73,10 @@ CASES = {
     "uneven_eamsgd": Case(sync=create_rule("eamsgd"), **ACCUMULATING),
     "uneven_powersgd": Case(sync=PowerSGD(), **ACCUMULATING),
     **{
-        trigger: Case(sync=LEADER, samples=400, options={"trigger": trigger}, **ACCUMULATING)
-        for trigger in ("total-count", "background")
+        decay: Case(
+            sync=LEADER, samples=400, decay=decay, options={"trigger": trigger}, **ACCUMULATING
+        )
+        for decay, trigger in UNEVEN.items()
     },
     "two_passes": Case("two_passes", DILOCO, samples=80),
     "updates": Case("updates", DILOCO, accumulation=2),
@@ -93,6 +102,15 @@ def create_scheduler(optimizer):
     return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)
 
 
+def create_decay(name, optimizer, updates):
+    schedulers = torch.optim.lr_scheduler
+    if name == "one_cycle":
+        return schedulers.OneCycleLR(optimizer, 0.05, updates)
+    if name == "cosine":
+        return schedulers.CosineAnnealingLR(optimizer, updates)
+    return schedulers.LambdaLR(optimizer, lambda n: (1 + math.cos(math.pi * n / updates)) / 2)
+
+
 def flatten(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
 
@@ -106,9 +124,9 @@ class Training:
         data = create_data(case.samples)
         self.loader = DataLoader(data, BATCH, sampler=DistributedSampler(data))
         self.scheduler = create_scheduler(self.optimizers[0])
-        if "trigger" in case.options:
+        if case.decay:
             updates = EPOCHS * len(self.loader) // case.accumulation
-            self.scheduler = torch.optim.lr_scheduler.OneCycleLR(self.optimizers[0], 0.05, updates)
+            self.scheduler = create_decay(case.decay, self.optimizers[0], updates)
         self.scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=case.has_scaler)
         self.seen = {"batches": [], "between_epochs": [], "evaluated": []}
 
@@ -155,6 +173,11 @@ class Training:
                     scaler.update()
                     self.model.zero_grad()
                     self.scheduler.step()
+                    self.seen["last_lr"] = self.optimizers[0].param_groups[0]["lr"]
+            if case.evaluates:
+                fleet.evaluate(torch.zeros(2), lambda *_: {"nothing": (0, 1)}, local_batch=1)
+            # As after the validation of a moving average.
+            self.model.load_state_dict(copy.deepcopy(self.model.state_dict()))
             self.seen["between_epochs"].append(flatten(self.model))
             if dist.get_rank() == 0:
                 safetensors.torch.save_model(self.model.module, self.directory / "own.safetensors")

@@ -123,10 +123,11 @@ def test_a_plain_loop_trains_each_sample_once_per_epoch_without_a_warning(result
         assert sorted(trained) == sorted([*range(CASES[name].samples)] * EPOCHS)
 
 
-@pytest.mark.parametrize("trigger", ["total-count", "background"])
-def test_a_fast_worker_may_step_past_the_end_of_its_scheduler(results, trigger):
-    fast, slow = (len(seen["batches"]) for seen in results[trigger])
-    assert fast > slow + 2 * CASES[trigger].accumulation
+@pytest.mark.parametrize("decay", rule_worker.UNEVEN)
+def test_a_fast_worker_keeps_the_last_rate_of_its_decay(results, decay):
+    fast, slow = results[decay]
+    assert len(fast["batches"]) > len(slow["batches"]) + 2 * CASES[decay].accumulation
+    assert fast["last_lr"] < 0.01 * 0.05
 
 
 @pytest.mark.parametrize(

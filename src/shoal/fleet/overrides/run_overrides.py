@@ -31,8 +31,8 @@ _log = logging.getLogger(__name__)
 
 _ONE_CYCLE = Patch(
     "`OneCycleLR.get_lr`",
-    active="Under `shoal run --schedule` or `--advice`, in trials, and with asynchronous rounds",
-    purpose="Keeps a replaced scheduler, or a fast worker's, from raising after its last step.",
+    active="Under `shoal run --schedule` or `--advice`, in trials, and in a plain loop under a sync rule",
+    purpose="Keeps a scheduler that gets more steps than planned from raising after its last step.",
 )
 
 

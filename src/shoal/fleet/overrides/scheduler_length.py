@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch.optim.lr_scheduler import MultiplicativeLR
 
@@ -19,6 +19,7 @@ from shoal.distributed.control.overrides import is_started_by_shoal
 from shoal.errors import UsageError
 from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.optim.schedulers import SchedulerClock
+from shoal.fleet.overrides.scheduler_limit import limit_steps, remove_limit
 from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
@@ -226,6 +227,7 @@ class ScheduleLengthCheck:
         self._decays: WeakKeyDictionary[Any, int] | None = None
         # Those without a length that do not fit the run, with their planned steps, problem and last rate.
         self._suspects: WeakKeyDictionary[Any, tuple[int, str, float]] = WeakKeyDictionary()
+        self._limited: WeakSet[Any] = WeakSet()
         self._epoch = 0
         self._checked_batch = 0
         self._steps_since_update = 0
@@ -267,6 +269,9 @@ class ScheduleLengthCheck:
         for (scheduler, planned), before, now in zip(decays, previous[1], positions, strict=False):
             if not self.is_measurable(scheduler):
                 continue
+            if self._may_exceed_plan and now > before:
+                pace = Fraction(now - before) / steps
+                self._limit(scheduler, planned, pace, now + (updates_left + 1) * (now - before))
             if not planned:
                 self._check_unknown(scheduler, (now - before) / steps, share, step.plan)
                 continue
@@ -295,6 +300,39 @@ class ScheduleLengthCheck:
                     f"about {round(final)}, so {outcome}"
                 )
                 self._warn(scheduler, planned, problem, step.plan)
+
+    @property
+    def _may_exceed_plan(self) -> bool:
+        """Whether the script steps its schedulers itself, and its worker's updates have no fixed number."""
+        session = self._session
+        return session.steps.are_local and not (session.executor.rates.clock or self.advice)
+
+    def _limit(self, scheduler: Any, planned: int, pace: Fraction, final: Fraction) -> None:
+        """Let a scheduler go no further than it would under DDP.
+
+        Args:
+            planned: The length of its decay, or 0 if it does not tell.
+            pace: Its steps for each of the fleet's.
+            final: Its last step if all workers are equally fast from now on.
+        """
+        session, first_batch = self._session, self._find_first_batch()
+        # A script that passes a share of the epochs to step() has left a float.
+        if scheduler in self._limited or not first_batch or type(scheduler.last_epoch) is not int:
+            return
+        self._limited.add(scheduler)
+        under_ddp = pace * _count_run_steps(session, first_batch)
+        if not planned:  # Each epoch may end with a short update.
+            limit = math.ceil(max(under_ddp, final)) + (session.length.max_epochs or 0)
+            limit_steps(scheduler, limit)
+        elif not self._misses(under_ddp, planned):  # Otherwise it may be meant to cycle.
+            limit_steps(scheduler, planned)
+
+    def end_loop(self) -> None:
+        """Lift the limits, because another loop has another length."""
+        for scheduler in self._limited:
+            remove_limit(scheduler)
+            self._checked_batch = 0
+        self._limited.clear()
 
     def _misses(self, final: float | Fraction, planned: int) -> bool:
         return abs(final - planned) > max(

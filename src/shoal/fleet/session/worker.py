@@ -109,6 +109,7 @@ class WorkerSession:
         self.pending_error = ""
         self.on_state_loaded: Final[Callbacks[[]]] = Callbacks()
         self.on_membership_change: Final[Callbacks[[]]] = Callbacks()
+        self.on_loop_end: Final[Callbacks[[]]] = Callbacks()
         self.on_exit: Final[Callbacks[[]]] = Callbacks()
         self._has_abandoned_epoch = False
         self._deferred_stop: ResumableStop | None = None
@@ -148,6 +149,7 @@ class WorkerSession:
         self.top.leave()
         self.length.stop_requested = False
         self.saver.drop_batches_end()
+        self.on_loop_end.call()
 
     def abandon_epoch(self, leave: Callable[[], None]) -> None:
         """Run ``leave`` after an exception or ``break`` in an epoch's body.

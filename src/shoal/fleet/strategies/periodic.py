@@ -58,6 +58,7 @@ from shoal.fleet.sync.rounds.accounts import SampleAccounts
 from shoal.fleet.sync.rounds.accumulation import Accumulation, Update
 from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.fleet.sync.rounds.events import (
+    ExclusionWatch,
     log_degenerate,
     log_pull,
     log_round,
@@ -130,6 +131,8 @@ class PeriodicStrategy(SyncStrategy):
         self._checkpoint_due = False
         self._has_compared_data = False
         self._has_used_center = False
+        self._has_shown_output = False  # since the last step
+        self._exclusions = ExclusionWatch()
         self._accumulation = Accumulation()
         self._shared_accumulation = 0  # the largest that the latest sync point has reported
         self._continues_update = False  # whether the rule has already begun the next batch's step
@@ -224,6 +227,9 @@ class PeriodicStrategy(SyncStrategy):
             raise
         if not self._continues_update:
             self.rounds.before_step()
+        if self._has_shown_output:  # The script has not asked for that copy of its weights.
+            self._has_shown_output = False
+            self.outputs.forget()
         self.executor.scaling.begin_step(self.executor.effective_batch)
         session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
         return self._open_step(lease)
@@ -526,10 +532,13 @@ class PeriodicStrategy(SyncStrategy):
         self._has_run_round = True
         self._round_workers = exchange.workers
         self._meter.look()
+        names = dict(zip(exchange.members, membership.names, strict=True))
+        if membership.ranks[0] == 0:
+            self._exclusions.observe(events, names)
         log_round(
             self.session.recorder,
             events,
-            dict(zip(exchange.members, membership.names, strict=True)),
+            names,
             payload={link: n - before[link] for link, n in rounds.traffic.payload_bytes.items()},
             is_primary=membership.ranks[0] == 0,
         )
@@ -805,6 +814,8 @@ class PeriodicStrategy(SyncStrategy):
         if not (session.is_detached or is_past):
             with session.worker_state.overlay.suspended():
                 self._exchange_output(wanted)
+            if self._has_shown_output:
+                self.rounds.flat.release()
         return self.outputs.current_model(wanted)
 
     def end_batches(self) -> None:
@@ -815,10 +826,11 @@ class PeriodicStrategy(SyncStrategy):
         are_replicas_equal = self.rounds.reduces and not self.rounds.auxiliary.has_norm
         if not (are_replicas_equal or session.member.is_alone):
             self.output_model(self.rounds.default_output, exchange=True)
-        self._show_output()
+        self._show_output(is_final=False)
+        self._has_shown_output = True
 
-    def _show_output(self) -> None:
-        self.outputs.show()
+    def _show_output(self, *, is_final: bool = True) -> None:
+        self.outputs.show(is_final=is_final)
         if self._is_plain:  # Its own saves may refuse parameters that share one storage.
             self.rounds.flat.release()
 

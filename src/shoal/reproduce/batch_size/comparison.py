@@ -67,6 +67,8 @@ def run_comparison(context: ExperimentContext) -> None:
         context.options.directory / "long" / spec.name: spec
         for spec in define_studies(context.settings)
     }
+    for other in sorted(set(context.options.directory.glob("long/*")) - set(paths)):
+        print(f"{other} is no study of this comparison, and is left as it is.", file=context.stream)
     with suppress(RunnersStopped):
         _run_studies(context, paths)
     finished = {path: studies.count_finished(spec, path) for path, spec in paths.items()}

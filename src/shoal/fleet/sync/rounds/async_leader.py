@@ -227,9 +227,8 @@ class AsyncLeaderFollower(AsyncRounds):
         near = self._list_near(self._name, statuses)
         compared = recall_against(near)
         leads = isfinite(score) and compared <= self._best_near(self._name, statuses)
-        if (
-            leads
-        ):  # It replaces its group's earlier leader, and competes with those of other groups.
+        if leads:
+            # It replaces its group's earlier leader, and competes with those of other groups.
             statuses |= {name: replace(statuses[name], key="") for name in near}
             compared = recall_against(statuses)
         key = self._publish() if leads else ""

@@ -32,7 +32,7 @@ from shoal.sync.asynchronous import sync_with_server
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.leader import Leader
-from shoal.sync.leader_gated import LeaderGated
+from shoal.sync.leader_gated import EARLIER_MARGIN, LeaderGated
 from shoal.sync.policies import AuxiliaryState, Tensors, apply_policies, merge_statistics
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked
@@ -474,13 +474,16 @@ class SyncDriver:
                 )
 
     def _differs_by_default_margin(self, stored: object, own: Any) -> bool:
-        """Up to 0.6, LeaderGated's default margin was 0.5. Such a run resumes with the measured one."""
+        """Up to 0.6, LeaderGated's default margin was 0.5. Such a run keeps it."""
         is_measured = isinstance(self.rule, LeaderGated) and self.rule.margin is None
-        return is_measured and isinstance(own, dict) and stored == own | {"margin": 0.5}
+        return is_measured and isinstance(own, dict) and stored == own | {"margin": EARLIER_MARGIN}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load a state that passes :meth:`check_settings`."""
         self.check_settings(values)
+        if self._differs_by_default_margin(values["settings"], self.rule.settings()):
+            assert isinstance(self.rule, LeaderGated)
+            self.rule = replace(self.rule, margin=EARLIER_MARGIN)
         indices = sorted({*self.flat.initial_indices, *values.get("unfrozen", ())})
         if indices != self.flat.indices:
             self.flat.select(indices)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import asdict
 
@@ -11,6 +12,34 @@ from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.sync.base import Event
 from shoal.sync.pulling import scalings_of
 from shoal.sync.traffic import LinkClass
+
+_log = logging.getLogger(__name__)
+
+_LASTING_ROUNDS = 8
+
+
+class ExclusionWatch:
+    """Warns once about a worker whose updates a rule keeps leaving out, since its samples train nothing."""
+
+    def __init__(self) -> None:
+        self._rounds_in_a_row: dict[int, int] = {}
+
+    def observe(self, events: tuple[Event, ...], names: Mapping[int, str]) -> None:
+        for event in events:
+            excluded = event.values.get("excluded")
+            if event.kind != "round" or not isinstance(excluded, list):
+                continue
+            earlier = self._rounds_in_a_row
+            self._rounds_in_a_row = {worker: earlier.get(worker, 0) + 1 for worker in excluded}
+            for worker, count in self._rounds_in_a_row.items():
+                if count == _LASTING_ROUNDS:
+                    _log.warning(
+                        "The sync rule has left out the updates of %s in %d rounds in a row. If that "
+                        "worker is healthy and only has harder data, give the rule a margin that covers "
+                        "the difference between the workers' losses, or use DiLoCo.",
+                        names.get(worker, worker),
+                        count,
+                    )
 
 
 def log_round(

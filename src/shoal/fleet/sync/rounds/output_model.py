@@ -277,11 +277,16 @@ class OutputModelCache:
             return self.executor.model
         return self.selector.for_save(which, step=self.progress.step, is_alone=is_alone)
 
-    def show(self) -> None:
+    def show(self, *, is_final: bool) -> None:
         """Load the output model into the user's module, for code such as ``save_pretrained``."""
         output = self.current_model(self.rounds.default_output)
         if output is not self.executor.model:
-            self.overlay.apply(output)
+            self.overlay.apply(output, keeps_equal_writes=is_final)
+
+    def forget(self) -> None:
+        """Free the models, once training has gone on."""
+        self.served.clear()
+        self._last = None
 
     def advance(self, step: int) -> None:
         """Keep the models of ``step`` current after its sync point has raised the step count."""
