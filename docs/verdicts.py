@@ -50,6 +50,7 @@ def read_stored_verdicts(results: Path = RESULTS) -> dict[str, ClaimResult]:
         stored = json.loads(path.read_text("utf-8"))
         paper = load_paper(stored["name"])
         for claim in stored["claims"]:
+            claim.pop("former_id", None)
             id = paper.get_current_id(claim["id"])
             verdict = ClaimVerdict(claim["verdict"])
             reason = stored.get("not_shown", {}).get(claim["id"], "")
