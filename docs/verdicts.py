@@ -46,7 +46,7 @@ def judge_stored_runs() -> ReproductionResult:
 def read_stored_verdicts(results: Path = RESULTS) -> dict[str, ClaimResult]:
     """Return the tested claims of the small-scale reproductions, by their current ids."""
     verdicts = {}
-    for path in sorted([*results.glob("small-scale/*.json"), *results.glob("*/result.json")]):
+    for path in sorted(results.glob("small-scale/*.json")):
         stored = json.loads(path.read_text("utf-8"))
         paper = load_paper(stored["name"])
         for claim in stored["claims"]:

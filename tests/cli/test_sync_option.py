@@ -54,6 +54,7 @@ def test_keys_are_those_of_the_rule_and_its_rounds(text, rule, options):
         ("leader:sync_evry=4", "Did you mean sync_every?"),
         ("leader:triger=fixed", "Did you mean trigger?"),
         ("leader:64", "KEY=VALUE"),
+        ("leader,sync_every=4", "Put a colon after the rule"),
         ("leader:", "KEY=VALUE"),
         ("leader:pull=0.1,pull=0.2", "gives pull twice"),
         ("leader:pull=2", "number in [0, 1], got 2"),

@@ -24,7 +24,7 @@ def test_each_conflict_raises_its_reason_and_advice():
 @pytest.mark.parametrize(
     ("rule", "options", "text"),
     [
-        (sync.AllReduce(), {}, r"AllReduce\(\).*Leader\(\.\.\.\)"),
+        (sync.AllReduce(), {}, r"AllReduce\(\).*--sync diloco"),
         (sync.LocalSGD(), {"trigger": "background"}, "runs a background round alone"),
         (sync.Downpour(), {"trigger": "background"}, "server cannot move"),
         (sync.LocalSGD(warmup_steps=3), {}, "only in rounds"),

@@ -433,11 +433,15 @@ def _report_run(
 
     data = load_run(run, thinned=True)
     if data.noise_scale is None:
+        # A study measures steps instead of the noise, and a probe compares no sync rules.
+        remedy = (
+            "pass --link to advice from a study" if link else "add --probe to branch from this run"
+        )
         raise InconclusiveStudyError(
             f"{run} measured the gradient noise in fewer than {FEWEST_MEASUREMENTS} of its "
-            f"{data.steps.step.max(initial=0):,.0f} steps. Train for more steps with all-reduce and "
-            "noise_scale=True, or add --probe to branch from this run. A run with a sync rule can "
-            "only be a --compare for one with all-reduce."
+            f"{data.steps.step.max(initial=0):,.0f} steps. Train for more steps with all-reduce, "
+            f"noise_scale=True and no GradScaler of the script's own, or {remedy}. A run with a sync "
+            "rule can only be a --compare for one with all-reduce."
         )
     if link:
         others = [_download(other, checkpoints=False) for other in others]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import importlib.metadata
 import io
 import re
 import time
@@ -16,6 +15,7 @@ from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shoal import __version__
 from shoal._support.fs import atomic_write
 from shoal._support.names import safe_filename, safe_id
 from shoal.errors import UsageError
@@ -88,15 +88,11 @@ def render_page(template: str | Traversable, /, **context: object) -> str:
     """
     require_packages()
     environment = _create_environment()
-    try:
-        version = importlib.metadata.version("shoal")
-    except importlib.metadata.PackageNotFoundError:
-        version = ""
     if isinstance(template, str):
         page = environment.get_template(template)
     else:
         page = environment.from_string(template.read_text(encoding="utf-8"))
-    return page.render(version=version, written=time.strftime("%Y-%m-%d %H:%M"), **context)
+    return page.render(version=__version__, written=time.strftime("%Y-%m-%d %H:%M"), **context)
 
 
 def write_page(

@@ -128,7 +128,7 @@ class Training:
             updates = EPOCHS * len(self.loader) // case.accumulation
             self.scheduler = create_decay(case.decay, self.optimizers[0], updates)
         self.scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=case.has_scaler)
-        self.seen = {"batches": [], "between_epochs": [], "evaluated": []}
+        self.seen = {"batches": [], "indices": [], "between_epochs": [], "evaluated": []}
 
     def run(self):
         case = self.case
@@ -162,6 +162,7 @@ class Training:
         accumulation = case.local_batch // BATCH if case.local_batch else case.accumulation
         for _ in fleet.epochs(EPOCHS):
             for i, batch in enumerate(fleet.batches(self.loader, local_batch=case.local_batch)):
+                self.seen["indices"].append(i)
                 is_update = (i + 1) % accumulation == 0
                 with nullcontext() if is_update else self.model.no_sync():
                     scaler.scale(self.find_loss(*batch) / accumulation).backward()

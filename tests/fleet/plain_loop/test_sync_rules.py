@@ -4,6 +4,7 @@ import json
 import math
 import subprocess
 import sys
+from itertools import pairwise
 
 import pytest
 import torch
@@ -128,6 +129,20 @@ def test_a_fast_worker_keeps_the_last_rate_of_its_decay(results, decay):
     fast, slow = results[decay]
     assert len(fast["batches"]) > len(slow["batches"]) + 2 * CASES[decay].accumulation
     assert fast["last_lr"] < 0.01 * 0.05
+
+
+@pytest.mark.parametrize("decay", rule_worker.UNEVEN)
+def test_the_batch_number_follows_the_fleet_in_whole_updates(results, decay):
+    length = CASES[decay].samples // (2 * rule_worker.BATCH)
+    for seen in results[decay]:
+        indices = seen["indices"]
+        assert 0.6 * length < max(indices) < length
+        assert all(after == before + 1 for before, after in pairwise(indices) if after % 2)
+
+
+def test_without_a_failure_it_counts_each_batch_under_fixed_rounds(results):
+    for seen in results["accumulating_leader"]:
+        assert seen["indices"] == list(range(10)) * EPOCHS
 
 
 @pytest.mark.parametrize(

@@ -163,6 +163,10 @@ def parse_sync(text: str) -> tuple[str, dict[str, str]]:
     """
     given, colon, rest = text.partition(":")
     name = given.strip().lower().replace("-", "_")
+    if name not in SYNC_RULES and "=" in given:
+        raise UsageError(
+            f"--sync {text} is invalid. Put a colon after the rule, as in leader:sync_every=32."
+        )
     if name not in SYNC_RULES:
         raise UsageError(f"--sync {given} is no rule. {suggest(name, SYNC_RULES)}")
     settings: dict[str, str] = {}

@@ -345,6 +345,8 @@ def _give_buffers_to_ranks(session: WorkerSession) -> None:
     has_buffers = executor.norm.size or executor.buffers.slots
     if not has_buffers or declared.isdisjoint(executor.model.buffers()):
         return
+    if session.steps.are_local:  # No step shares them. What a round does is the sync rule's choice.
+        return
     has_ranks = session.rounds is None and not isinstance(session.world, VirtualWorld)
     is_deterministic = session.worker_state.settings.get("deterministic")
     if has_ranks and not is_deterministic and declared.issuperset(executor.model.buffers()):
@@ -352,7 +354,7 @@ def _give_buffers_to_ranks(session: WorkerSession) -> None:
     else:
         _log.warning(
             "shoal synchronizes the model's buffers despite broadcast_buffers=False. Ranks keep their "
-            "own only if that covers the whole model, under all-reduce, on real workers and without "
+            "own only if that covers the whole model, on real workers, and without --groups or "
             "deterministic=True."
         )
 

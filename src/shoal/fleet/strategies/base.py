@@ -111,6 +111,11 @@ class SyncStrategy(ABC):
         """Whether all workers make every step. Otherwise a sync point raises the count to the fastest's."""
         return True
 
+    @property
+    def next_update_batches(self) -> int:
+        """If a plain loop's next batch begins an update of its own replica, the batches in it. Otherwise 0."""
+        return 0
+
     def end_batches(self) -> None:  # noqa: B027
         """Prepare the user's module for the script's code between two epochs. All workers call it."""
 

@@ -180,6 +180,10 @@ class PeriodicStrategy(SyncStrategy):
         return self._trigger.name == "fixed"
 
     @property
+    def next_update_batches(self) -> int:
+        return 0 if self.rounds.reduces or self._continues_update else self._accumulation.length
+
+    @property
     def _is_plain(self) -> bool:
         """Whether the script calls its optimizer itself. A worker that has had no batch asks its peers."""
         return self.executor.reducer.keeps_gradients or self._shared_accumulation > 0
