@@ -141,7 +141,7 @@ $(CUDA_VENV)/.installed: pyproject.toml constraints.txt | $(STAMP)
 
 $(CUDA_VENV)/trl/site-packages: tests/frameworks/requirements-trl.txt | $(CUDA_VENV)/.installed
 	$(INSTALL) --python $(CUDA_VENV) --target $@ datasets
-	$(INSTALL) --python $(CUDA_VENV) --target $@ --no-deps --requirement $<
+	$(INSTALL) --python $(CUDA_VENV) --target $@ --no-deps peft --requirement $<
 	touch $@
 
 # SCENARIOS selects tests by name, as `pytest -k` does.
@@ -221,9 +221,14 @@ mutation: install
 	$(INSTALL) --python $(VENV) --editable '.[mutation]'
 	$(BIN)/python -m tests.mutation $(AREAS)
 
+# Whole jobs use the build of torch that pip installs. OPTIONS go to the benchmark, such as --rows ddp.
+.PHONY: bench-whole-job
+bench-whole-job: $(CUDA_VENV)/.installed $(CUDA_VENV)/trl/site-packages
+	PYTHONPATH=$(CURDIR)/$(CUDA_VENV)/trl/site-packages $(CUDA_VENV)/bin/python -m benchmarks whole-job $(OPTIONS)
+
 bench: install $(VENV)/trl/site-packages
 	$(INSTALL) --python $(VENV) --editable '.[bench,lightning,transformers]'
-	PYTHONPATH=$(CURDIR)/tests/startup $(BIN)/python -m benchmarks whole-job
+	$(MAKE) bench-whole-job
 	$(BIN)/python -m benchmarks resize
 	PYTHONPATH=$(CURDIR)/tests/startup:$(CURDIR)/$(VENV)/trl/site-packages \
 		$(BIN)/python -m benchmarks elastic

@@ -1,4 +1,4 @@
-"""GPT-2 with 124 M parameters, AdamW and clipping, under DDP or FSDP2. ``--ported`` adds shoal's lines."""
+"""GPT-2 with AdamW and clipping, under DDP or FSDP2. ``--ported`` adds shoal's lines."""
 
 import argparse
 
@@ -15,6 +15,8 @@ SAMPLE_TOKENS = 64
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--layers", type=int, default=12)
+parser.add_argument("--width", type=int, default=768)
 parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--ported", action="store_true")
 args = parser.parse_args()
@@ -24,7 +26,9 @@ if args.ported:
 
     shoal.init_process_group()
 dist.init_process_group("gloo")
-config = GPT2Config(use_cache=False)
+config = GPT2Config(
+    n_layer=args.layers, n_embd=args.width, n_head=args.width // 64, use_cache=False
+)
 torch.manual_seed(0)
 samples = args.steps * LOCAL_BATCH * dist.get_world_size() // EPOCHS
 tokens = torch.randint(config.vocab_size, (samples, SAMPLE_TOKENS))
