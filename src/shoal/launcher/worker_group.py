@@ -37,8 +37,9 @@ from shoal.launcher.worker.stacks import fetch_stacks
 # Lets backward reuse one gradient's memory for the next. glibc's thread cache keeps the padding of
 # aligned allocations, which leaves a freed block too small, so the heap grows by the model's size.
 # Trimming less often saves page faults. It also fixes the mmap threshold, here at its usual maximum.
+# Larger tensors get new pages in every step, and huge pages save most of those faults (glibc 2.35 or later).
 MALLOC_TUNABLES = (
-    "glibc.malloc.tcache_count=0"
+    "glibc.malloc.tcache_count=0:glibc.malloc.hugetlb=1"
     f":glibc.malloc.trim_threshold={256 << 20}:glibc.malloc.mmap_threshold={32 << 20}"
 )
 
