@@ -6,6 +6,7 @@ import os
 import shlex
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -77,6 +78,49 @@ def test_resumes_at_other_sizes_have_the_result_of_ddp(run, tmp_path, case):
     assert_close(read_result(tmp_path / "shoal"), read_result(tmp_path / "ddp"))
     summary = json.loads((tmp_path / "shoal/run/summary.json").read_text())
     assert (summary["steps"], summary["samples_missed"]) == (13, 0)
+
+
+def count_bytes(directory):
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
+
+
+def test_a_frozen_base_is_not_stored_and_must_stay_the_same(run, tmp_path):
+    run("ddp", "--workers", "2", SCRIPT, "base")
+    directory = tmp_path / "shoal"
+    directory.mkdir()
+    (directory / "kill").write_text("1")
+    run("shoal", *ADAPT, "--run-dir", "run", SCRIPT, "base", stop=6, exit_code=75)
+    resume = ["--resume", "--run-dir", "run", "--workers"]
+    (directory / "base").write_text("1")
+    assert "3 of the model's frozen weights" in run(
+        "shoal", *resume, "1", SCRIPT, "base", exit_code=2
+    )
+    (directory / "base").unlink()
+    run("shoal", *resume, "2", SCRIPT, "base")
+    assert_close(read_result(directory), read_result(tmp_path / "ddp"))
+    one_frozen_layer = 2**13 * 8 * 4
+    assert 0 < count_bytes(directory / "run/checkpoints") < one_frozen_layer
+    assert not (directory / "run/model.safetensors").exists()
+
+
+@pytest.mark.release_check
+def test_frozen_weights_that_differ_between_ranks_are_stored(run, tmp_path):
+    run("ddp", "--workers", "2", SCRIPT, "random_base")
+    run("shoal", *ADAPT, "--run-dir", "run", SCRIPT, "random_base", stop=2, exit_code=75)
+    assert len(list(tmp_path.glob("shoal/run/checkpoints/step-*/frozen-*"))) == 3
+    run("shoal", "--resume", "--run-dir", "run", "--workers", "2", SCRIPT, "random_base")
+    assert_close(read_result(tmp_path / "shoal"), read_result(tmp_path / "ddp"))
+
+
+@pytest.mark.release_check
+def test_only_the_start_and_shoals_checkpoint_make_the_tool_save_again(run, tmp_path):
+    run("ddp", "--workers", "2", SCRIPT, "counting")
+    run("shoal", *ADAPT, SCRIPT, "counting")
+    ddp, own = (
+        Counter((tmp_path / folder / "saves").read_text().splitlines())
+        for folder in ("ddp", "shoal")
+    )
+    assert own - ddp == Counter(["0 13"])
 
 
 @pytest.mark.release_check

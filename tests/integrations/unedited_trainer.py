@@ -62,6 +62,27 @@ class RegroupingTrainer(Trainer):
         self._buffered_inputs = None
 
 
+class CountingTrainer(Trainer):
+    """Its own load method makes shoal carry the files of its checkpoints."""
+
+    def _load_from_checkpoint(self, *args, **kwargs):
+        super()._load_from_checkpoint(*args, **kwargs)
+
+    def _save_checkpoint(self, *args, **kwargs):
+        with Path("saves").open("a") as file:
+            print(self.args.process_index, self.state.global_step, file=file)
+        super()._save_checkpoint(*args, **kwargs)
+
+
+def freeze_base(model, case):
+    """The test's file ``base`` stands for a download that has changed."""
+    seed = int(Path("base").read_text()) if os.path.exists("base") else 0
+    torch.manual_seed(dist.get_rank() if case == "random_base" else seed)
+    for layer in model.model.layers[0].mlp.children():
+        if isinstance(layer, torch.nn.Linear):
+            torch.nn.init.normal_(layer.weight, std=0.01).requires_grad_(False)
+
+
 class Normalization(torch.nn.BatchNorm1d):
     def forward(self, states):
         return super().forward(states.mT).mT
@@ -138,9 +159,18 @@ def main(case, *options):
         (own_directory / "arguments.txt").write_text(case)
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+    if case.endswith("base"):
+        sizes["intermediate_size"] = 2**13
     config = LlamaConfig(vocab_size=16, num_attention_heads=1, initializer_range=0.3, **sizes)
-    kind = {"own_loader": OwnLoaderTrainer, "regrouping": RegroupingTrainer}.get(case, Trainer)
+    kinds = {
+        "own_loader": OwnLoaderTrainer,
+        "regrouping": RegroupingTrainer,
+        "counting": CountingTrainer,
+    }
+    kind = kinds.get(case, Trainer)
     model = LlamaForCausalLM(config)
+    if case.endswith("base"):
+        freeze_base(model, case)
     if case == "own_loader":
         model.model.norm = Normalization(8)
     trainer = kind(model, args, train_dataset=make_data(), callbacks=[Kill])

@@ -426,6 +426,8 @@ class TrainerRun:
             if not repeats_epoch_end:
                 self.fleet._session.epochs.leave_body_to_trainer()
             self.fleet._joins_when_read = False
+            if self.overrides.adapt and not (is_sharded_run() or self.overrides.is_trial):
+                self.fleet._session.worker_state.base.declare()
             self.fleet._session.steps.on_ranks_used.append(self._note_fleet_batches)
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             may_continue = may_join_a_run() or bool(self._options.get("resume"))

@@ -64,7 +64,7 @@ def test_a_survivor_waits_for_a_slow_writer_that_makes_progress(tmp_path, monkey
     first, second = (Checkpointer(tmp_path, every_seconds=60) for _ in range(2))
     now, save = [0.0], module.write_checkpoint
 
-    def slow_save(state, part, on_progress, threads):
+    def slow_save(state, part, on_progress, threads, **options):
         def sleep(_seconds):
             now[0] += 10
             if now[0] > 100:
@@ -75,7 +75,7 @@ def test_a_survivor_waits_for_a_slow_writer_that_makes_progress(tmp_path, monkey
             patch.setattr(module, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: now[0]))
             patch.setattr(os, "utime", lambda path, utime=os.utime: utime(path, (now[0], now[0])))
             second.write_once(tree, 7)
-        save(state, part, on_progress, threads)
+        save(state, part, on_progress, threads, **options)
 
     monkeypatch.setattr(module, "write_checkpoint", slow_save)
     first.write_once(tree, 7)

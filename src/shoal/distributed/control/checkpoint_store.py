@@ -18,12 +18,16 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import mmap
+import operator
 import os
 import re
 import shutil
 import threading
-from collections.abc import Callable
+import zlib
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypedDict
 
@@ -129,9 +133,17 @@ class CheckpointDirectory(CheckpointStore):
 
     Args:
         check_lease: Returns only if this process may still publish the run's files.
+        syncs_writes: False if :func:`complete_manifest` will sync the files that :meth:`write` creates.
     """
 
-    def __init__(self, directory: Path, check_lease: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        check_lease: Callable[[], None] = lambda: None,
+        *,
+        syncs_writes: bool = True,
+    ) -> None:
+        self._syncs_writes = syncs_writes
         self.directory = directory
         self._check_lease = check_lease
         self._choices: dict[str, str] = {}
@@ -179,7 +191,8 @@ class CheckpointDirectory(CheckpointStore):
             file.write(data)
             # One sync at the end would look like a stall to the workers that wait.
             is_large_end = start > 0 and len(data) < BLOCK_BYTES
-            if is_large_end or start // _SYNC_BYTES < file.tell() // _SYNC_BYTES:
+            is_due = is_large_end or start // _SYNC_BYTES < file.tell() // _SYNC_BYTES
+            if is_due and self._syncs_writes:
                 os.fsync(file.fileno())
 
     def inspect(self, pending: str) -> PendingStatus:
@@ -318,6 +331,41 @@ def check_files(checkpoint: Path) -> None:
     map_in_threads(lambda file: _check_sum(file, files[file]), files, _CHECKING_THREADS)
 
 
+def complete_manifest(checkpoint: Path, check_lease: Callable[[], None]) -> None:
+    """Sync a checkpoint whose manifest has only a CRC-32 of some files, and give those their SHA-256 sums.
+
+    The checkpoint can be read before, and throughout.
+    """
+    manifest = read_manifest(checkpoint)
+    files: dict[str, dict[str, Any]] = manifest["files"]
+
+    def sync_all() -> None:
+        for name, entry in files.items():
+            _sync_in_pieces(checkpoint / name, entry["bytes"])
+
+    def add_sum(name: str) -> None:
+        files[name]["sha256"] = _hash_file(checkpoint / name)
+        del files[name]["crc32"]
+
+    sums = [partial(add_sum, name) for name, entry in files.items() if "sha256" not in entry]
+    map_in_threads(operator.call, [sync_all, *sums], _CHECKING_THREADS)
+    check_lease()
+    atomic_write(checkpoint / MANIFEST, json.dumps(manifest, indent=1))
+    sync_path(checkpoint)
+    sync_path(checkpoint.parent)
+
+
+def _sync_in_pieces(file: Path, length_bytes: int) -> None:
+    """One sync of a large file would show no progress for as long as it lasts."""
+    with file.open("r+b") as stream:
+        for start in range(0, length_bytes, _SYNC_BYTES):
+            length = min(_SYNC_BYTES, length_bytes - start)
+            with mmap.mmap(stream.fileno(), length, offset=start) as piece:
+                piece.flush()
+            note_progress()
+        os.fsync(stream.fileno())
+
+
 def link_intact(file: Path, target: Path, entry: dict[str, Any]) -> None:
     """Link a file if it matches a manifest's ``entry``, and otherwise raise one of ``DAMAGE``.
 
@@ -347,14 +395,30 @@ def _check_size(file: Path, entry: dict[str, Any]) -> None:
 
 
 def _check_sum(file: Path, entry: dict[str, Any]) -> None:
+    if "sha256" in entry:
+        is_intact = _hash_file(file) == entry["sha256"]
+    else:  # Its writer was killed before complete_manifest() had ended.
+        crc = 0
+        for block in _read_blocks(file):
+            crc = zlib.crc32(block, crc)
+        is_intact = crc == entry["crc32"]
+    if not is_intact:
+        raise ValueError(f"{file.name} has the wrong checksum")
+
+
+def _hash_file(file: Path) -> str:
     digest = hashlib.sha256()
+    for block in _read_blocks(file):
+        digest.update(block)
+    remember_sum(file, digest.hexdigest())
+    return digest.hexdigest()
+
+
+def _read_blocks(file: Path) -> Iterator[bytes]:
     with file.open("rb") as stream:
         while block := stream.read(BLOCK_BYTES):
-            digest.update(block)
+            yield block
             note_progress()
-    remember_sum(file, digest.hexdigest())
-    if digest.hexdigest() != entry["sha256"]:
-        raise ValueError(f"{file.name} has the wrong checksum")
 
 
 def _link_or_move(file: Path, target: Path) -> None:

@@ -7,6 +7,10 @@ temporary name, synced and renamed. One that is damaged later is skipped in favo
 one. Checkpoints do not depend on the number of workers, and the primary writes them. If the run
 cannot continue, any survivor may: it claims the step by creating a directory.
 
+A large final checkpoint is *provisional* at first, so that the script waits neither for the disk nor for
+SHA-256. It has its name and can be read, with a CRC-32 of its tensors. A thread then syncs it and completes its
+manifest.
+
 Format 2 keeps large frozen parameters outside DCP's files (:mod:`shoal.fleet.checkpoint.frozen`). A checkpoint
 without them has format 1. A sharded run writes format 3 (:mod:`shoal.fleet.sharding.checkpointer`).
 
@@ -24,14 +28,15 @@ import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from shoal._support.bucket import URL_VARIABLE
 from shoal._support.fs import sync_path
 from shoal._support.progress import note_progress
 from shoal._support.tensors import is_dense
@@ -42,6 +47,7 @@ from shoal.distributed.control.checkpoint_store import (
     CheckpointDirectory,
     NoReadableCheckpoint,
     check_files,
+    complete_manifest,
     list_checkpoints,
     name_step,
     warn_about_damage,
@@ -72,6 +78,7 @@ _CLAIM_ATTEMPTS = 3
 CLAIM_SECONDS = 15.0
 """A writer that shows no progress for this long is replaced."""
 _ANNOUNCED_GROWTH = 1.5
+_AWAITED_THREADS = 2
 
 
 class Checkpointer:
@@ -97,8 +104,12 @@ class Checkpointer:
         self._announced_seconds = 0.0
         self._write_started_at = 0.0
         self._is_abandoned = False
+        self._is_awaited = False
         self._last_write = time.monotonic()
         self._thread: threading.Thread | None = None
+        self._completion: threading.Thread | None = None
+        self._is_provisional = False
+        self._threads = 1
         self._throttle = CpuThrottle()
         self._writer_id = os.urandom(6).hex()  # Process ids repeat across machines.
         self._claim: Path | None = None
@@ -187,9 +198,46 @@ class Checkpointer:
     def write(self, snapshot: Callable[[], Mapping[str, Any]], step: int, *, wait: bool) -> None:
         """Take a snapshot now and write it in a thread. With ``wait``, block until that ends.
 
-        The snapshot may refer to live frozen parameters, and with ``wait`` to any live tensor on the host.
+        The snapshot may refer to live frozen parameters, and with ``wait`` to any live tensor.
         """
+        with self._abandoning_on_error(is_live=wait):
+            self._begin(snapshot, step, wait=wait)
+            if wait:
+                self.close()
+
+    @contextmanager
+    def writing_final(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> Iterator[None]:
+        """Like :meth:`write` with ``wait``, but run a block meanwhile. The result may be provisional."""
+        with self._abandoning_on_error(is_live=True):
+            self._begin(snapshot, step, wait=True, is_final=True)
+            yield
+            self.close()
+        if self._is_provisional and self.has_step(step):
+            self._completion = threading.Thread(
+                target=self._complete, args=(step,), name="shoal-checkpoint", daemon=False
+            )
+            self._completion.start()
+
+    @contextmanager
+    def _abandoning_on_error(self, *, is_live: bool) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            # The script may catch an interrupt, and change the tensors that are being written.
+            self._is_abandoned |= is_live and self._is_awaited
+            raise
+
+    def _begin(
+        self,
+        snapshot: Callable[[], Mapping[str, Any]],
+        step: int,
+        *,
+        wait: bool,
+        is_final: bool = False,
+    ) -> None:
         self.close()
+        self.await_completion()
+        self._is_provisional = False
         self._last_write = time.monotonic()
         started = time.thread_time()
         tree = snapshot()
@@ -198,17 +246,37 @@ class Checkpointer:
         is_large = sum(t.nbytes for t in list_tensors(tree)) >= LARGE_STATE_BYTES
         tree = self._frozen.mark(tree, is_awaited=wait)
         self._throttle = CpuThrottle(spent_seconds=time.thread_time() - started)
-        if not is_large:
+        if wait or not is_large:
             self._throttle.lifted.set()
         self._is_abandoned = False
+        self._is_awaited = wait
+        self._threads = _AWAITED_THREADS if wait and is_large else 1
+        self._is_provisional = is_final and is_large and self._may_be_provisional(step)
+        self._start(tree, step, is_periodic=not wait, is_measured=is_large and not wait)
+
+    def _may_be_provisional(self, step: int) -> bool:
+        """Only the end of a command shows that it is complete, and a bucket names files by their SHA-256.
+
+        Nor may it replace a checkpoint that is on the disk.
+        """
+        is_local_command = "SHOAL_CONTROL" in os.environ and not os.environ.get(URL_VARIABLE)
+        return is_local_command and not (self.directory / name_step(step)).exists()
+
+    def _complete(self, step: int) -> None:
+        final = self.directory / name_step(step)
         try:
-            self._start(tree, step, is_periodic=not wait, is_measured=is_large and not wait)
-            if wait:
-                self.close()
-        except BaseException:
-            # The script may catch an interrupt, and change the tensors that are being written.
-            self._is_abandoned = wait
-            raise
+            complete_manifest(final, check_lease)
+            self._prune(final)
+        except FileNotFoundError:
+            pass  # The script has moved or removed it.
+        except Exception as error:
+            self._note_failure(step, error)
+
+    def await_completion(self) -> None:
+        """Wait until a provisional checkpoint is on the disk. The interpreter's exit does so too."""
+        if self._completion is not None:
+            self._completion.join()
+            self._completion = None
 
     def write_once(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> None:
         """Write and wait, unless another worker that stops at the same step does so.
@@ -317,9 +385,12 @@ class Checkpointer:
             part = self._part(step)
             shutil.rmtree(part, ignore_errors=True)
             part.mkdir(parents=True)
-            write_checkpoint(tree, part, self._on_progress, threads=1 if is_periodic else 2)
+            write_checkpoint(
+                tree, part, self._on_progress, self._threads, is_provisional=self._is_provisional
+            )
             if _is_up_to_date(final, tree):
                 shutil.rmtree(part)
+                self._is_provisional = False
                 return
             check_lease()
             # An existing one is damaged, or was written before the epoch's loop body ended.
@@ -329,6 +400,8 @@ class Checkpointer:
             os.replace(part, final)
             shutil.rmtree(old, ignore_errors=True)
             self._damaged.discard(final)
+            if self._is_provisional:
+                return
             sync_path(self.directory)
             if is_periodic:
                 self._note_success(step)

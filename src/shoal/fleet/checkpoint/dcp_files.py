@@ -12,8 +12,8 @@ import enum
 import hashlib
 import io
 import json
-import operator
 import pickle
+import zlib
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -67,7 +67,7 @@ class _StoreFile:
 
     Args:
         sha256: that of the content, if it is known.
-        threads: with 2, a block is hashed while it is written.
+        uses_crc: whether to compute only a CRC-32, which is several times as fast as SHA-256.
     """
 
     def __init__(
@@ -77,10 +77,10 @@ class _StoreFile:
         pause: Callable[[], None],
         *,
         sha256: str = "",
-        threads: int = 1,
+        uses_crc: bool = False,
     ) -> None:
         self._sha256 = sha256
-        self._threads = threads
+        self._crc = 0 if uses_crc else None
         self._places: dict[Hashable, dict[str, int]] = {}
         self._store = store
         self._path = path
@@ -94,8 +94,7 @@ class _StoreFile:
         """Write a chunk, and return its place. Tied weights share one, so the tensors must stay alive."""
         if not is_dense(tensor):  # It has no address.
             return self._write_chunk(tensor)
-        key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-        if key not in self._places:
+        if (key := _identify(tensor)) not in self._places:
             self._places[key] = self._write_chunk(tensor)
         return self._places[key]
 
@@ -135,16 +134,23 @@ class _StoreFile:
         if self._error is not None:
             raise self._error
         self._send_block(memoryview(self._block))
+        if self._crc is not None:
+            return {"bytes": self.length_bytes, "crc32": self._crc}
         return {"bytes": self.length_bytes, "sha256": self._sha256 or self._digest.hexdigest()}
 
     def _send_block(self, block: memoryview) -> None:
         self._block = bytearray()
-        tasks = [partial(self._store.write, self._path, self.length_bytes - len(block), block)]
-        if not self._sha256:
-            tasks.append(partial(self._digest.update, block))
-        map_in_threads(operator.call, tasks, self._threads if len(block) == BLOCK_BYTES else 1)
+        self._store.write(self._path, self.length_bytes - len(block), block)
+        if self._crc is not None:
+            self._crc = zlib.crc32(block, self._crc)
+        elif not self._sha256:
+            self._digest.update(block)
         note_progress()
         self._pause()
+
+
+def _identify(tensor: Tensor) -> Hashable:
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _write_file(store: CheckpointStore, path: str, content: bytes) -> dict[str, Any]:
@@ -154,12 +160,22 @@ def _write_file(store: CheckpointStore, path: str, content: bytes) -> dict[str, 
 
 
 def write_checkpoint(
-    tree: Mapping[str, Any], draft: Path, pause: Callable[[], None], threads: int
+    tree: Mapping[str, Any],
+    draft: Path,
+    pause: Callable[[], None],
+    threads: int,
+    *,
+    is_provisional: bool = False,
 ) -> None:
-    """Write and sync all files of an unsharded checkpoint. ``pause`` is called between blocks."""
+    """Write and sync all files of an unsharded checkpoint. ``pause`` is called between blocks.
+
+    Args:
+        threads: each writes one file of tensors.
+        is_provisional: leave the syncs and those files' SHA-256 sums to ``complete_manifest``.
+    """
     from torch.distributed.checkpoint import metadata as dcp
 
-    store = CheckpointDirectory(draft.parent)
+    store = CheckpointDirectory(draft.parent, syncs_writes=not is_provisional)
     earlier = list_checkpoints(draft.parent)
     files: dict[str, Any] = {}
     frozen: dict[str, Any] = {}
@@ -172,22 +188,45 @@ def write_checkpoint(
             frozen[name] = {"tensor": file, "dtype": dtype, "shape": list(value.tensor.shape)}
             pause()
     skeleton, tensors = split_state(replace_frozen(tree, dict.fromkeys(frozen)))
-    data_name = "__0_0.distcp"
-    data = _StoreFile(store, f"{draft.name}/{data_name}", pause, threads=threads)
+    shares = _divide_tensors(tensors, threads)
+    chunks: dict[str, dict[str, Any]] = {}
+
+    def write_share(number: int) -> None:
+        data_name = f"__0_{number}.distcp"
+        data = _StoreFile(store, f"{draft.name}/{data_name}", pause, uses_crc=is_provisional)
+        for name, tensor in shares[number].items():
+            if tensor.is_cuda:  # A new thread defaults to GPU 0, which may be another worker's.
+                torch.cuda.set_device(tensor.device)
+            chunks[name] = {"file": data_name, **data.append(tensor)}
+        files[data_name] = data.close()
+
+    map_in_threads(write_share, range(threads), threads)
     metadata = dcp.Metadata({}, planner_data={}, storage_data={}, version="1.0.0")
     for name, tensor in tensors.items():
-        chunk = {"file": data_name, **data.append(tensor)}
-        _describe_tensor(metadata, name, tensor.dtype, tensor.shape, [chunk])
-    files[data_name] = data.close()
+        _describe_tensor(metadata, name, tensor.dtype, tensor.shape, [chunks[name]])
     index = json.dumps({"tree": skeleton, "frozen": frozen}).encode()
     for name, content in (_METADATA, pickle.dumps(metadata)), (_name_index(0), index):
         files[name] = _write_file(store, f"{draft.name}/{name}", content)
     manifest = {"format": _FROZEN_FORMAT if frozen else 1, "files": dict(sorted(files.items()))}
     (draft / MANIFEST).write_text(json.dumps(manifest, indent=1))
-    for path in *draft.iterdir(), draft:
+    for path in () if is_provisional else (*draft.iterdir(), draft):
         sync_path(path)
         note_progress()
         pause()
+
+
+def _divide_tensors(tensors: Mapping[str, Tensor], count: int) -> list[dict[str, Tensor]]:
+    """Return ``count`` shares of about equal size. Tied weights are in the same one."""
+    shares: list[dict[str, Tensor]] = [{} for _ in range(count)]
+    sizes = [0] * count
+    numbers: dict[Hashable, int] = {}
+    for name, tensor in tensors.items():
+        key = _identify(tensor) if is_dense(tensor) else name
+        if key not in numbers:
+            numbers[key] = sizes.index(min(sizes))
+            sizes[numbers[key]] += tensor.nbytes if is_dense(tensor) else 0
+        shares[numbers[key]][name] = tensor
+    return shares
 
 
 def _store_raw(

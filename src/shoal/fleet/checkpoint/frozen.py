@@ -73,6 +73,7 @@ def copy_snapshot(
     *,
     share_frozen: bool,
     share_host: bool = False,
+    share_gpu: bool = False,
     directory: Path | None = None,
     reserved: Staging | None = None,
 ) -> dict[str, Any]:
@@ -83,7 +84,8 @@ def copy_snapshot(
     shared = read_frozen(tree) if share_frozen else {}
     rest = replace_frozen(tree, dict.fromkeys(shared))
     if reserved is None:
-        return replace_frozen(stage(rest, directory, share_host=share_host), shared)
+        staged = stage(rest, directory, share_host=share_host, share_gpu=share_gpu)
+        return replace_frozen(staged, shared)
     return replace_frozen(copy_to_host(rest, copy=reserved.copy), shared)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +27,7 @@ from shoal.fleet.optim.scheduler_roles import has_scheduler_members, is_schedule
 from shoal.fleet.optim.schedulers import unwrap_scheduler
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.attributes import ChangedAttributes, rename_attributes
+from shoal.fleet.state.base_weights import BaseWeights, fill_base_weights
 from shoal.fleet.state.model import ModelState, check_unchanged, rename_model_entries
 from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
 from shoal.fleet.state.plain_values import InPlaceState
@@ -80,6 +81,7 @@ class WorkerState:
         announced_kind: The kind of collective being announced, or ``""``.
         before_step: The snapshot that an idle worker took before the last step, until its catch-up has
             ended. A worker that is healed from it gets this too.
+        base: The frozen weights that every start of the script loads, if an adapter declares any.
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
         device: The worker's, to which the parts' GPU tensors return.
@@ -124,6 +126,7 @@ class WorkerState:
             executor.model, executor.reducer.parameters, executor.buffers.reshaped
         )
         executor.managed_optimizer.names = name_parameters(self._model.module)
+        self.base = BaseWeights(self._model.module)
         # Where replicas differ, shows the output model in the user's module after training.
         self.overlay = WeightOverlay(self._model.module)
         self.is_training = False
@@ -252,7 +255,9 @@ class WorkerState:
         offer = -1
         if self.progress.commits < 0 and self._checkpoints is not None:
             offer = self._checkpoints.newest_step()
-        position = Position(self.progress.commits, self.progress.lineage, offer)
+        position = Position(
+            self.progress.commits, self.progress.lineage, offer, base=self.base.identity
+        )
         if self.executor.sharded is None:
             return position
         if self.progress.commits < 0:
@@ -292,7 +297,8 @@ class WorkerState:
         parameters = self.executor.reducer.parameters
         moments = list(getattr(self.executor.optimizer, "state", {}).values())
         trained = list_tensors([moments, [p for p in parameters if p.requires_grad]])
-        return trained, list_tensors([p for p in parameters if not p.requires_grad])
+        base = self.base.list_parameters()
+        return trained, list_tensors([p for p in parameters if not (p.requires_grad or p in base)])
 
     def reserve_staging(self) -> bool:
         """Start to allocate memory for the next checkpoint's snapshot, and return whether it is ready."""
@@ -333,12 +339,21 @@ class WorkerState:
             tree, share_frozen=share_frozen, directory=self.staging_directory, reserved=reserved
         )
 
+    def snapshot_for(self, receivers: Iterable[Position]) -> dict[str, Tree]:
+        """Copy the state for other workers, without the frozen weights that all of them have loaded."""
+        with self.base.sending_to(position.base for position in receivers):
+            return self.snapshot()
+
     def view_checkpoint(self) -> dict[str, Tree]:
-        """Return the state for a checkpoint that training waits for. Large host tensors are not copied."""
+        """Return the state for a checkpoint that training waits for. Large tensors are not copied."""
         self.release_staging()
         tree = self._save(for_checkpoint=True)
         return copy_snapshot(
-            tree, share_frozen=True, share_host=True, directory=self.staging_directory
+            tree,
+            share_frozen=True,
+            share_host=True,
+            share_gpu=self.executor.sharded is None,  # A shard's writer reads a tensor twice.
+            directory=self.staging_directory,
         )
 
     def _save(self, *, for_checkpoint: bool) -> dict[str, Any]:
@@ -371,7 +386,7 @@ class WorkerState:
             }
         if self.announced_kind and self.before_step is not None:
             tree["before_step"] = self.before_step
-        return tree
+        return self.base.omit(tree, for_checkpoint=for_checkpoint)
 
     def restore(self, tree: dict[str, Tree]) -> None:
         """Load a peer's snapshot.
@@ -536,7 +551,8 @@ class WorkerState:
         self._batching, self._peers_batching = own, None
 
     def _load(self, tree: dict[str, Tree], *, from_peer: bool) -> None:
-        state: Any = self._match_wrappers(dtensors.unpack(tree))
+        state: Any = fill_base_weights(dtensors.unpack(tree), self._model.module)
+        state = self._match_wrappers(state)
         executor, progress = self.executor, self.progress
         self._check_run(state)
         self._model.match(state)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -81,6 +81,15 @@ class StateSaver:
             step = self._progress.step
             take = self.view_checkpoint if wait else self.take_checkpoint
             self._checkpoints.write(lambda: state or take(), step, wait=wait)
+
+    def writing_final_checkpoint(
+        self, state: dict[str, Any] | None = None
+    ) -> AbstractContextManager[None]:
+        """Write ``state``, by default the current one, while a block runs that changes no tensor."""
+        if self._checkpoints is None:
+            return nullcontext()
+        step = self._progress.step
+        return self._checkpoints.writing_final(lambda: state or self.view_checkpoint(), step)
 
     def back_up_checkpoint(self) -> None:
         """In a sharded run, wait for the first replica's checkpoint, and replace a lost writer."""

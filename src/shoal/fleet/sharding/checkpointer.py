@@ -14,8 +14,8 @@ import hashlib
 import itertools
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -202,6 +202,12 @@ class ShardedCheckpointer(Checkpointer):
         """With ``wait``, block until the checkpoint is whole, which depends on the other shards."""
         with self.long_operation() if wait else nullcontext():
             super().write(snapshot, step, wait=wait)
+
+    @contextmanager
+    def writing_final(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> Iterator[None]:
+        """Write before the block, which waits for the other shards too."""
+        self.write(snapshot, step, wait=True)
+        yield
 
     def write_once(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> None:
         """Write this shard's part unless another holder does. The other shards may have none left."""

@@ -222,18 +222,27 @@ class Staging:
 
 
 def stage(
-    state: Any, directory: Path | None, *, share_host: bool = False, is_undo: bool = False
+    state: Any,
+    directory: Path | None,
+    *,
+    share_host: bool = False,
+    share_gpu: bool = False,
+    is_undo: bool = False,
 ) -> Any:
     """Deep-copy a state to the host. Pass the result through :func:`unstage` before training with it.
 
     Args:
         share_host: refer to large tensors that are on the host already, instead of copying them.
+        share_gpu: do the same for those on a GPU, which any thread and stream may then read.
     """
 
     def is_shared(tensor: Tensor) -> bool:
-        return share_host and tensor.is_cpu and _is_large(tensor)
+        is_in_place = (share_host and tensor.is_cpu) or (share_gpu and tensor.is_cuda)
+        return is_in_place and _is_large(tensor)
 
     skeleton, tensors = split_state(state)
+    for device in {t.device for t in tensors.values() if t.is_cuda and is_shared(t)}:
+        torch.cuda.synchronize(device)
     copied = {name: tensor for name, tensor in tensors.items() if not is_shared(tensor)}
     staging = Staging(copied.values(), directory, is_undo=is_undo)
     tensors |= {name: staging.copy(tensor) for name, tensor in copied.items()}

@@ -24,6 +24,7 @@ from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import NO_OBJECT, Fleet
 from shoal.fleet.optim.combined import split
 from shoal.fleet.overrides.run_overrides import extend_one_cycle
+from shoal.fleet.state.base_weights import fill_base_weights
 from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.batch_policy import Constant
 from shoal.fleet.step.executor import CommittedStep
@@ -438,7 +439,7 @@ class TrialFleet(Fleet):
 
     def _load_branch(self, branch: BranchStart) -> None:
         # The owner wrote this file for its own trials.
-        state = torch.load(branch.state, weights_only=False)
+        state = fill_base_weights(torch.load(branch.state, weights_only=False), self._model)
         if branch.weights is not None:
             state["model"] = torch.load(branch.weights, weights_only=False)
         executor = self._session.executor

@@ -1,0 +1,114 @@
+"""Leave out of a state the frozen weights that the script loads at every start, such as a fine-tuning's base.
+
+The state then has ``base_weights``: a digest of each such weight, by its name. Whoever loads the state takes
+the values from its own model, and is refused if they differ.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+
+from shoal._support.progress import note_progress
+from shoal._support.tensors import is_dense
+from shoal.errors import UsageError
+from shoal.fleet.checkpoint.frozen import MIN_BYTES, fingerprint
+
+_KEY = "base_weights"
+
+
+class BaseWeights:
+    """The large frozen parameters of a model, as this worker's script has loaded them.
+
+    Attributes:
+        identity: Equal on workers that have loaded the same ones. Empty until :meth:`declare`.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._digests: dict[str, str] = {}
+        self._is_sending = False
+        self.identity = ""
+
+    def declare(self) -> None:
+        """Rely on the script to load its frozen parameters again. Call this before the worker joins."""
+        self._digests = {
+            name: _compute_digest(value)
+            for name, value in self._model.state_dict(keep_vars=True).items()
+            if isinstance(value, nn.Parameter) and not value.requires_grad and _is_large(value)
+        }
+        if self._digests:
+            self.identity = hashlib.sha256(repr(sorted(self._digests.items())).encode()).hexdigest()
+
+    def list_parameters(self) -> set[Tensor]:
+        state = self._model.state_dict(keep_vars=True)
+        return {state[name] for name in self._digests if name in state}
+
+    @contextmanager
+    def sending_to(self, identities: Iterable[str]) -> Iterator[None]:
+        """Enclose a snapshot for the workers that have these identities.
+
+        One that differs shows that the script does not always load the same weights, as when it draws them
+        from a seed per rank. All states then hold them from now on.
+        """
+        if any(identity != self.identity for identity in identities):
+            self._digests = {}
+        self._is_sending = True
+        try:
+            yield
+        finally:
+            self._is_sending = False
+
+    def omit(self, tree: dict[str, Any], *, for_checkpoint: bool) -> dict[str, Any]:
+        """Replace the weights that training has not changed, if the state's reader loads them itself."""
+        if not (self._digests and (for_checkpoint or self._is_sending)):
+            return tree
+        weights = tree["model"]
+        omitted = {
+            name: digest
+            for name, digest in self._digests.items()
+            if _is_large(weights.get(name)) and _compute_digest(weights[name]) == digest
+        }
+        return tree | {
+            "model": {name: value for name, value in weights.items() if name not in omitted},
+            "frozen": [name for name in tree["frozen"] if name not in omitted],
+            _KEY: omitted,
+        }
+
+
+def fill_base_weights(tree: Mapping[str, Any], model: nn.Module) -> dict[str, Any]:
+    """Return a state with the model's own tensors in place of the digests.
+
+    Raises:
+        UsageError: The model has other weights.
+    """
+    omitted: Mapping[str, str] = tree.get(_KEY, {})
+    if not omitted:
+        return dict(tree)
+    # Not by name, which changes if the script now compiles a layer. Loading a parameter into itself writes
+    # nothing, so one that is mapped from a file stays shared.
+    own = {_compute_digest(v): v for v in model.state_dict(keep_vars=True).values() if _is_large(v)}
+    if different := [name for name, digest in omitted.items() if digest not in own]:
+        raise UsageError(
+            f"{len(different)} of the model's frozen weights, such as {different[0]}, differ from those "
+            "that the run has trained with. It has stored only their digests. Load the same base model in "
+            "the same precision, or start a new run directory."
+        )
+    filled = {name: own[digest] for name, digest in omitted.items()}
+    return {**tree, "model": {**tree["model"], **filled}, _KEY: {}}
+
+
+def _is_large(value: Any) -> bool:
+    return is_dense(value) and value.nbytes >= MIN_BYTES
+
+
+def _compute_digest(tensor: Tensor) -> str:
+    """Checkpoints store the result, so it must not change between releases or devices."""
+    form = f"{tensor.dtype} {list(tensor.shape)} ".encode()
+    digest = hashlib.sha256(form + fingerprint(tensor)).hexdigest()
+    note_progress()
+    return digest

@@ -1,0 +1,65 @@
+"""Frozen weights that a state holds only as digests."""
+
+import pytest
+import torch
+from torch import nn
+
+from shoal.errors import UsageError
+from shoal.fleet.state.base_weights import BaseWeights, fill_base_weights
+
+
+def build(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(128, 128).requires_grad_(False), nn.Linear(128, 128))
+
+
+def declare(model):
+    base = BaseWeights(model)
+    base.declare()
+    return base
+
+
+def save(model, base, *, for_checkpoint=True):
+    tree = {"model": model.state_dict(), "frozen": ["0.weight"]}
+    return base.omit(tree, for_checkpoint=for_checkpoint)
+
+
+def test_only_large_frozen_weights_are_omitted_and_the_reader_supplies_them():
+    model, reader = build(), build()
+    nn.init.zeros_(reader[1].weight)
+    tree = save(model, declare(model))
+    assert (list(tree["model"]), tree["frozen"]) == (["0.bias", "1.weight", "1.bias"], [])
+    reader.load_state_dict(fill_base_weights(tree, reader)["model"])
+    torch.testing.assert_close(reader.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+def test_a_weight_that_training_has_changed_is_stored():
+    model = build()
+    base = declare(model)
+    model[0].weight.data[5, 5] += 1
+    assert "0.weight" in save(model, base)["model"]
+
+
+@pytest.mark.parametrize("other", [lambda: build(seed=1), lambda: build().double()])
+def test_other_weights_are_refused(other):
+    model = build()
+    with pytest.raises(UsageError, match=r"such as 0\.weight, differ"):
+        fill_base_weights(save(model, declare(model)), other())
+
+
+@pytest.mark.parametrize(("seed", "is_omitted"), [(0, True), (1, False)])
+def test_a_receiver_with_other_weights_gets_them_and_so_do_later_checkpoints(seed, is_omitted):
+    model = build()
+    base = declare(model)
+    assert "0.weight" in save(model, base, for_checkpoint=False)["model"]
+    with base.sending_to([base.identity, declare(build(seed)).identity]):
+        sent = save(model, base, for_checkpoint=False)
+    for tree in sent, save(model, base):
+        assert ("0.weight" not in tree["model"]) == is_omitted
+
+
+def test_the_stored_digest_does_not_change():
+    model = build()
+    model[0].weight.data = torch.arange(128.0 * 128).view(128, 128)
+    digest = "4cc9cd0d9e53cc8c675daa1c11dd86812986246ddde33fe4b99ef6d31d3361a6"
+    assert save(model, declare(model))["base_weights"] == {"0.weight": digest}
