@@ -92,9 +92,7 @@ def test_a_frozen_base_is_not_stored_and_must_stay_the_same(run, tmp_path):
     run("shoal", *ADAPT, "--run-dir", "run", SCRIPT, "base", stop=6, exit_code=75)
     resume = ["--resume", "--run-dir", "run", "--workers"]
     (directory / "base").write_text("1")
-    assert "3 of the model's frozen weights" in run(
-        "shoal", *resume, "1", SCRIPT, "base", exit_code=2
-    )
+    assert "frozen weights differ" in run("shoal", *resume, "1", SCRIPT, "base", exit_code=2)
     (directory / "base").unlink()
     run("shoal", *resume, "2", SCRIPT, "base")
     assert_close(read_result(directory), read_result(tmp_path / "ddp"))

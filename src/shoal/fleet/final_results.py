@@ -15,7 +15,7 @@ from typing import Any
 
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import ResumableStop
-from shoal.fleet.checkpoint.final_lock import FinalWriteLock
+from shoal.fleet.checkpoint.final_claim import FinalClaim
 from shoal.fleet.checkpoint.model_file import write_final_weights
 from shoal.fleet.recovery.rank_state import RANKS
 from shoal.fleet.script.advice import is_adapted
@@ -45,17 +45,17 @@ class FinalResults:
         self.sharded_files = ShardedModelFiles(self._session)
         self._is_checkpointed = False
         self._objects_at_stop: dict[str, Any] = {}
-        self._lock: FinalWriteLock | None = None
+        self._final_claim: FinalClaim | None = None
         # Shards stand in for each other in every checkpoint, and groups have no common final barrier.
         has_one_writer = self._session.executor.sharded is None and "SHOAL_GROUP" not in os.environ
         if has_one_writer and _is_launched() and self._session.checkpoints is not None:
-            self._lock = FinalWriteLock(self._session.checkpoints.directory)
+            self._final_claim = FinalClaim(self._session.checkpoints.directory)
 
     def announce(self) -> None:
         """On the writer, make the others wait for the results. Call this before the final barrier."""
         member = self._session.member
-        if self._lock is not None and member.is_writer and not member.is_alone:
-            self._lock.acquire()
+        if self._final_claim is not None and member.is_writer and not member.is_alone:
+            self._final_claim.announce()
 
     def checkpoint_stopped_epoch(self) -> None:
         """Write the final checkpoint before the rest of the body, which a resume runs again.
@@ -149,36 +149,25 @@ class FinalResults:
     def _write_files(self, state: dict[str, Any] | None, *, with_model: bool) -> dict[str, object]:
         """Write ``state``, by default the present one. Return what the launcher has to know of the model."""
         saver = self._session.saver
-        try:
+        with nullcontext() if self._final_claim is None else self._final_claim.holding():
             if self._objects_at_stop:
                 state = state or saver.take_checkpoint()
                 state["extra"].update(self._objects_at_stop)
             with nullcontext() if self._is_checkpointed else saver.writing_final_checkpoint(state):
                 return self._write_model_or_shard(with_model=with_model)
-        finally:
-            self.release()
-
-    def release(self) -> None:
-        """Let the workers go on that :meth:`announce` has made wait."""
-        if self._lock is not None:
-            self._lock.release()
 
     def _stand_in_for_writer(self) -> dict[str, object]:
-        if self._lock is None:
-            return {}
-        self._lock.release()  # The final barrier may have made another worker the writer.
         session = self._session
-        with session.recorder.busy(), self._lock.awaiting_writer() as has_died:
-            if not has_died:
+        if self._final_claim is None or session.checkpoints is None:
+            return {}
+        with session.recorder.busy():
+            if not self._final_claim.wait_or_take_over():
                 return {}
-            self.claim()
-            # After a stop in mid-epoch, the writer has stored the state from before the epoch's end.
-            assert session.checkpoints is not None
-            is_stopped = session.progress.stopped is StopPoint.IN_EPOCH
-            self._is_checkpointed = is_stopped and session.checkpoints.has_step(
-                session.progress.step
-            )
-            return self._write_files(None, with_model=True)
+        self.claim()
+        # After a stop in mid-epoch, the writer has stored the state from before the epoch's end.
+        is_stopped = session.progress.stopped is StopPoint.IN_EPOCH
+        self._is_checkpointed = is_stopped and session.checkpoints.has_step(session.progress.step)
+        return self._write_files(None, with_model=True)
 
     def _write_model_or_shard(self, *, with_model: bool) -> dict[str, object]:
         if is_adapted():  # The tool saves its own model.

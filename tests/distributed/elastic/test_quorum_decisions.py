@@ -48,8 +48,10 @@ def test_the_first_worker_starts_the_run_and_serves_its_state(make):
     assert call.status == {"nonce": request.nonce, "waiting": "yes"}
     assert fleet.statuses["w0"] == {"nonce": request.nonce}
     fleet.holder.bootstrap.assert_called_once_with()
+    (receivers,) = fleet.holder.snapshot_for.call_args.args
+    assert len(receivers) == 1
     fleet.server.publish.assert_called_once_with(
-        request.nonce, fleet.holder.snapshot(), shared=True
+        request.nonce, fleet.holder.snapshot_for.return_value, shared=True
     )
     assert fleet.is_healing
 

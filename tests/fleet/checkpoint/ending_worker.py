@@ -6,6 +6,7 @@ After the loop, rank 0 reads shoal's files, overwrites its weights, and saves. T
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -14,6 +15,7 @@ from safetensors.torch import load_file
 
 import shoal
 from shoal.fleet.checkpoint import checkpointer, dcp_files
+from shoal.fleet.session import Lifecycle
 
 WIDTH = 2600
 
@@ -22,11 +24,35 @@ def kill(*_):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def fail_late_in_final_vote(world, member):
+    """w2 dies when only w1 has the vote's result. The writer w0 then needs a quorum with w1."""
+    vote = type(world).vote
+
+    def fail_after(tensor):
+        del world.all_reduce
+        world.all_reduce(tensor).wait()
+        time.sleep(0.3)
+        if os.environ["SHOAL_WORKER"] == "w2":
+            kill()
+        raise world._fail(RuntimeError("a peer has died"))
+
+    def vote_and_fail(self, *arguments):
+        if member.lifecycle is Lifecycle.FINISHED and os.environ["SHOAL_WORKER"] != "w1":
+            type(world).vote = vote
+            world.all_reduce = fail_after
+        return vote(self, *arguments)
+
+    type(world).vote = vote_and_fail
+
+
 def main(case):
+    checkpointer.CLAIM_SECONDS = 4.0
     torch.manual_seed(0)
     model = torch.nn.Linear(WIDTH, WIDTH, bias=False)
     optimizer = torch.optim.Adam(model.parameters())
     fleet = shoal.init(model, optimizer)
+    if case == "in_doubt":
+        fail_late_in_final_vote(fleet._session.world, fleet._session.member)
     if os.environ["SHOAL_WORKER"] == "w0" and os.environ.get("SHOAL_RESUME") != "1":
         if case == "while_writing":
             dcp_files._StoreFile.close = kill

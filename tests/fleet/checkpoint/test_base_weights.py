@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.fleet.state.base_weights import BaseWeights, fill_base_weights
+from shoal.fleet.checkpoint.base_weights import BaseWeights, fill_base_weights
 
 
 def build(seed=0):
@@ -45,6 +45,15 @@ def test_other_weights_are_refused(other):
     model = build()
     with pytest.raises(UsageError, match=r"such as 0\.weight, differ"):
         fill_base_weights(save(model, declare(model)), other())
+
+
+def test_weights_are_found_by_their_name_also_inside_a_wrapper():
+    model, reader = (nn.Sequential(build(), build(seed=1)) for _ in range(2))
+    tree = save(model, declare(model))
+    reader[0] = nn.ModuleDict({"_orig_mod": reader[0]})  # as torch.compile names it
+    assert fill_base_weights(tree, reader)["model"]["0.0.weight"] is reader[0]._orig_mod[0].weight
+    with pytest.raises(UsageError, match=r"frozen weights differ .* \(2 of 2,"):
+        fill_base_weights(tree, nn.Sequential(model[1], model[0]))
 
 
 @pytest.mark.parametrize(("seed", "is_omitted"), [(0, True), (1, False)])

@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from shoal.distributed.control.checkpoint_store import check_files
+from shoal.distributed.control.checkpoint_store import check_files, complete_manifest
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 
 pytestmark = pytest.mark.processes
@@ -71,3 +71,11 @@ def test_a_provisional_checkpoint_survives_a_kill_and_shows_damage(tmp_path):
         file.write(b"damage")
     with pytest.raises(ValueError, match="wrong checksum"):
         check_files(tmp_path / LAST)
+    with pytest.raises(ValueError, match="wrong checksum"):
+        complete_manifest(tmp_path / LAST, lambda: None)
+
+
+@pytest.mark.release_check
+def test_no_peer_waits_forever_for_a_writer_that_is_still_in_the_barrier(tmp_path):
+    launch(tmp_path, "in_doubt", "--workers", "1:3")
+    assert_has_results(tmp_path)

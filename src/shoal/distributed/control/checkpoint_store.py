@@ -25,7 +25,7 @@ import re
 import shutil
 import threading
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -344,7 +344,7 @@ def complete_manifest(checkpoint: Path, check_lease: Callable[[], None]) -> None
             _sync_in_pieces(checkpoint / name, entry["bytes"])
 
     def add_sum(name: str) -> None:
-        files[name]["sha256"] = _hash_file(checkpoint / name)
+        files[name]["sha256"] = _check_sum(checkpoint / name, files[name])
         del files[name]["crc32"]
 
     sums = [partial(add_sum, name) for name, entry in files.items() if "sha256" not in entry]
@@ -360,7 +360,8 @@ def _sync_in_pieces(file: Path, length_bytes: int) -> None:
     with file.open("r+b") as stream:
         for start in range(0, length_bytes, _SYNC_BYTES):
             length = min(_SYNC_BYTES, length_bytes - start)
-            with mmap.mmap(stream.fileno(), length, offset=start) as piece:
+            # Some file systems cannot map a file. The sync below then does all, and reports any error.
+            with suppress(OSError), mmap.mmap(stream.fileno(), length, offset=start) as piece:
                 piece.flush()
             note_progress()
         os.fsync(stream.fileno())
@@ -394,31 +395,22 @@ def _check_size(file: Path, entry: dict[str, Any]) -> None:
         raise ValueError(f"{file.name} is missing or truncated")
 
 
-def _check_sum(file: Path, entry: dict[str, Any]) -> None:
-    if "sha256" in entry:
-        is_intact = _hash_file(file) == entry["sha256"]
-    else:  # Its writer was killed before complete_manifest() had ended.
-        crc = 0
-        for block in _read_blocks(file):
-            crc = zlib.crc32(block, crc)
-        is_intact = crc == entry["crc32"]
-    if not is_intact:
-        raise ValueError(f"{file.name} has the wrong checksum")
-
-
-def _hash_file(file: Path) -> str:
+def _check_sum(file: Path, entry: dict[str, Any]) -> str:
+    """Return the file's SHA-256 sum if it matches ``entry``. A provisional one has only a CRC-32."""
     digest = hashlib.sha256()
-    for block in _read_blocks(file):
-        digest.update(block)
-    remember_sum(file, digest.hexdigest())
-    return digest.hexdigest()
-
-
-def _read_blocks(file: Path) -> Iterator[bytes]:
+    crc = 0
     with file.open("rb") as stream:
         while block := stream.read(BLOCK_BYTES):
-            yield block
+            digest.update(block)
+            if "crc32" in entry:
+                crc = zlib.crc32(block, crc)
             note_progress()
+    sha256 = digest.hexdigest()
+    remember_sum(file, sha256)
+    is_intact = crc == entry["crc32"] if "crc32" in entry else sha256 == entry["sha256"]
+    if not is_intact:
+        raise ValueError(f"{file.name} has the wrong checksum")
+    return sha256
 
 
 def _link_or_move(file: Path, target: Path) -> None:

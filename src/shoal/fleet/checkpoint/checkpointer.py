@@ -270,7 +270,11 @@ class Checkpointer:
         except FileNotFoundError:
             pass  # The script has moved or removed it.
         except Exception as error:
-            self._note_failure(step, error)
+            logger.error(
+                "The checkpoint at step %d may not have reached the disk: %s. Earlier ones are kept.",
+                step,
+                error,
+            )
 
     def await_completion(self) -> None:
         """Wait until a provisional checkpoint is on the disk. The interpreter's exit does so too."""
@@ -289,7 +293,7 @@ class Checkpointer:
             try:
                 claim.mkdir(parents=True)
             except FileExistsError:
-                _await_claim(claim)
+                await_claim(claim)
                 # A resume may have skipped a damaged checkpoint of the same step.
                 if self.has_step(step) and _is_intact(self.directory / name_step(step)):
                     return
@@ -423,8 +427,8 @@ class Checkpointer:
         )
 
 
-def _await_claim(claim: Path) -> None:
-    """Wait until another writer removes its claim or stops touching it."""
+def await_claim(claim: Path) -> int | None:
+    """Wait until another writer removes its claim or stops touching it. Return the last touch's time."""
     seen, deadline = None, math.inf
     with suppress(OSError):
         while time.monotonic() < deadline:
@@ -433,6 +437,7 @@ def _await_claim(claim: Path) -> None:
             if (touched := claim.stat().st_mtime_ns) != seen:
                 seen, deadline = touched, time.monotonic() + CLAIM_SECONDS
                 note_progress()
+    return seen
 
 
 def _is_intact(path: Path) -> bool:

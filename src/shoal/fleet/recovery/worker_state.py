@@ -19,6 +19,7 @@ from shoal._support.warning_log import caveats
 from shoal.distributed.base import Position, Tree
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
+from shoal.fleet.checkpoint.base_weights import BaseWeights, fill_base_weights
 from shoal.fleet.checkpoint.frozen import copy_snapshot, list_frozen
 from shoal.fleet.checkpoint.resharding import Layout, split_like
 from shoal.fleet.optim.optimizer import rename_parameters
@@ -27,7 +28,6 @@ from shoal.fleet.optim.scheduler_roles import has_scheduler_members, is_schedule
 from shoal.fleet.optim.schedulers import unwrap_scheduler
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.attributes import ChangedAttributes, rename_attributes
-from shoal.fleet.state.base_weights import BaseWeights, fill_base_weights
 from shoal.fleet.state.model import ModelState, check_unchanged, rename_model_entries
 from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
 from shoal.fleet.state.plain_values import InPlaceState

@@ -242,7 +242,7 @@ def stage(
 
     skeleton, tensors = split_state(state)
     for device in {t.device for t in tensors.values() if t.is_cuda and is_shared(t)}:
-        torch.cuda.synchronize(device)
+        torch.cuda.current_stream(device).synchronize()  # NCCL's may wait for a dead peer.
     copied = {name: tensor for name, tensor in tensors.items() if not is_shared(tensor)}
     staging = Staging(copied.values(), directory, is_undo=is_undo)
     tensors |= {name: staging.copy(tensor) for name, tensor in copied.items()}

@@ -38,8 +38,7 @@ HOW_TO_RESUME = (
     "--resume-from 'out/*.pt', or --resume-args '' if it resumes by itself."
 )
 _MISSING_RESULTS = (
-    "The last checkpoint, the final model or the script's own output may be missing. Use --resume to "
-    "write them."
+    "The run's last files or the script's own output may be missing. Use --resume to write them."
 )
 
 

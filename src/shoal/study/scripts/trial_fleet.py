@@ -20,11 +20,11 @@ from shoal._support.patches import Patch
 from shoal.distributed.control.metric_names import name_metric
 from shoal.errors import UsageError
 from shoal.fleet.batches.source import BatchSource
+from shoal.fleet.checkpoint.base_weights import fill_base_weights
 from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import NO_OBJECT, Fleet
 from shoal.fleet.optim.combined import split
 from shoal.fleet.overrides.run_overrides import extend_one_cycle
-from shoal.fleet.state.base_weights import fill_base_weights
 from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.batch_policy import Constant
 from shoal.fleet.step.executor import CommittedStep

@@ -17,6 +17,7 @@ from shoal._support.progress import note_progress
 from shoal._support.tensors import is_dense
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.frozen import MIN_BYTES, fingerprint
+from shoal.fleet.state.wrapper_names import WrapperNames
 
 _KEY = "base_weights"
 
@@ -71,7 +72,7 @@ class BaseWeights:
         omitted = {
             name: digest
             for name, digest in self._digests.items()
-            if _is_large(weights.get(name)) and _compute_digest(weights[name]) == digest
+            if _has_digest(weights.get(name), digest)
         }
         return tree | {
             "model": {name: value for name, value in weights.items() if name not in omitted},
@@ -89,21 +90,25 @@ def fill_base_weights(tree: Mapping[str, Any], model: nn.Module) -> dict[str, An
     omitted: Mapping[str, str] = tree.get(_KEY, {})
     if not omitted:
         return dict(tree)
-    # Not by name, which changes if the script now compiles a layer. Loading a parameter into itself writes
-    # nothing, so one that is mapped from a file stays shared.
-    own = {_compute_digest(v): v for v in model.state_dict(keep_vars=True).values() if _is_large(v)}
-    if different := [name for name, digest in omitted.items() if digest not in own]:
+    # Loading a parameter into itself writes nothing, so one that is mapped from a file stays shared.
+    own = model.state_dict(keep_vars=True)
+    names = WrapperNames([*tree["model"], *omitted], own)
+    filled = {name: own.get(names.rename(name)) for name in omitted}
+    if different := [name for name in omitted if not _has_digest(filled[name], omitted[name])]:
         raise UsageError(
-            f"{len(different)} of the model's frozen weights, such as {different[0]}, differ from those "
-            "that the run has trained with. It has stored only their digests. Load the same base model in "
-            "the same precision, or start a new run directory."
+            "The model's frozen weights differ from those that the run has trained with "
+            f"({len(different)} of {len(omitted)}, such as {different[0]}). It has stored only their "
+            "digests. Load the same base model in the same precision, or start a new run directory."
         )
-    filled = {name: own[digest] for name, digest in omitted.items()}
     return {**tree, "model": {**tree["model"], **filled}, _KEY: {}}
 
 
 def _is_large(value: Any) -> bool:
     return is_dense(value) and value.nbytes >= MIN_BYTES
+
+
+def _has_digest(value: Any, digest: str) -> bool:
+    return _is_large(value) and _compute_digest(value) == digest
 
 
 def _compute_digest(tensor: Tensor) -> str:
