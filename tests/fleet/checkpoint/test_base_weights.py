@@ -43,7 +43,7 @@ def test_a_weight_that_training_has_changed_is_stored():
 @pytest.mark.parametrize("other", [lambda: build(seed=1), lambda: build().double()])
 def test_other_weights_are_refused(other):
     model = build()
-    with pytest.raises(UsageError, match=r"such as 0\.weight, differ"):
+    with pytest.raises(UsageError, match=r"differ .* such as 0\.weight"):
         fill_base_weights(save(model, declare(model)), other())
 
 
