@@ -111,6 +111,8 @@ def measure(
     kill_after = [round(share * steps) for share in KILL_AFTER_SHARES if has_kills]
     with scratch_directory() as out:
         variables = {**dict.fromkeys(_OFFLINE, "1"), "HF_HOME": str(out / "cache")}
+        if has_kills:  # See benchmarks/elastic/torchrun_job.py.
+            variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
         progress = _Progress(out / "log", steps, kill_after)
         result = measure_command(
             command, out, variables, lambda: progress.times, steps, progress.poll
