@@ -115,9 +115,15 @@ def test_a_ported_script_has_the_order_of_ddp(runs, case):
 
 def test_a_sync_rule_from_the_command_line_writes_the_files_of_ddp(runs):
     own, ddp = runs.read("diloco", "even"), runs.read("ddp", "even")
-    assert "DiLoCo" in runs.read_output("diloco")
-    assert own["files"] == ddp["files"]
+    lines = (runs.directory / "diloco/run/events.jsonl").read_text().splitlines()
+    rules = [event["rule"] for event in map(json.loads, lines) if event["kind"] == "rounds"]
+    assert rules == ["diloco", "diloco"]
     assert own["state"] != ddp["state"]
+
+    def remove_scores(names):
+        return [re.sub(r"-val=\d+\.\d+", "", name) for name in names]
+
+    assert remove_scores(own["files"]) == remove_scores(ddp["files"])
 
 
 def test_fsdp_is_refused_with_a_command_although_the_script_catches_errors(runs):
