@@ -32,6 +32,8 @@ class ParityChecker(contextlib.ExitStack):
         self.reloader = self.enter_context(
             subprocess.Popen(command, cwd=Path(__file__).parents[2], **pipes)
         )
+        # Closing its input may not end it, since later tests' forked loader workers inherit the pipe.
+        self.callback(self.reloader.kill)
 
     def check(self, case):
         if not self.workers:

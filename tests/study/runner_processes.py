@@ -48,6 +48,8 @@ class RunnerProcesses:
 
     def close(self) -> None:
         assert self._process.stdin is not None and self._process.stdout is not None
+        # Closing the pipe is not enough, since later tests' forked loader workers inherit it.
+        self._process.stdin.write("\n")
         self._process.stdin.close()
         self._process.wait(30)
         self._process.stdout.close()

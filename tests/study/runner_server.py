@@ -1,6 +1,6 @@
 """Fork a runner for each input line, and print its pid and then its exit status.
 
-A line is ``DIRECTORY NAME MOST_BYTES LOG CHECKPOINT_SECONDS``.
+A line is ``DIRECTORY NAME MOST_BYTES LOG CHECKPOINT_SECONDS``. An empty one ends the process.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def run(directory: str, name: str, most_bytes: str, log: str, pause_seconds: str
     return main([directory, "--runner", name, "--parent", str(os.getppid())])
 
 
-for line in sys.stdin:
+while line := sys.stdin.readline().strip():
     pid = os.fork()
     if pid == 0:
         os._exit(run(*line.split()))
