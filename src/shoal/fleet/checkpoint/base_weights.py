@@ -1,7 +1,7 @@
 """Leave out of a state the frozen weights that the script loads at every start, such as a fine-tuning's base.
 
-The state then has ``base_weights``: a digest of each such weight, by its name. Whoever loads the state takes
-the values from its own model, and is refused if they differ.
+The state's ``base_weights`` entry maps each omitted parameter's name to a hash of its values. A worker that
+loads the state keeps its own model's values for these parameters, and raises an error if a hash differs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""Let another worker stand in for one that is killed while it writes the results of a run.
+"""Let another worker write a run's final files if the primary is killed while it writes them.
 
-The writer creates a directory before the final barrier, touches it while it writes, and then removes it. After
-the barrier, the workers that see the directory wait for that. If nobody touches it, one of them takes over.
+The writer creates a marker directory before the final barrier. It updates the marker's modification time while
+it writes, and then removes it. After the barrier, workers on the same file system wait for the removal. If the
+modification time stops changing, one of them writes the files instead.
 
-The directory is not touched before the barrier. So no worker waits for long for a writer that waits for it.
+The updates start only after the barrier, so a writer that is blocked in it cannot keep the others waiting.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _TOUCH_SECONDS = 0.5
 
 
 class FinalClaim:
-    """The claim in a directory of checkpoints. If the disk refuses it, nobody stands in."""
+    """The marker, in the checkpoint directory. If it cannot be created, no other worker takes over."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / ".final.part"
