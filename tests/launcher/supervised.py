@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import subprocess
@@ -67,6 +68,7 @@ def train(*last_events):
 )
 TRAIN = WORKER + "\ntrain()\n"
 SECONDS = 60.0
+_launches = itertools.count()
 
 
 def until(condition, what, seconds=SECONDS):
@@ -109,12 +111,17 @@ class Run:
         self.directory = directory
         self.run_dir = Path(run_dir or directory / "run")
         train = directory / "train.py"
-        train.write_text(script)
+        # The workers of an earlier launcher may be reading the script.
+        staged = directory / "train.py.new"
+        staged.write_text(script)
+        staged.replace(train)
         main = PRELUDE + "from shoal.cli import main; sys.exit(main())"
         page = [] if "--join" in options else ["--no-report"]
         command = [*place, sys.executable, "-c", main, "run", "--run-dir", str(self.run_dir), *page]
-        self._out = (directory / f"out-{self.run_dir.name}").open("w+")
-        self._err = (directory / f"err-{self.run_dir.name}").open("w+")
+        # Launchers that share a run directory would overwrite each other in a file of one name.
+        name = f"{self.run_dir.name}-{next(_launches)}"
+        self._out = (directory / f"out-{name}").open("x")
+        self._err = (directory / f"err-{name}").open("x")
         # A pipe keeps the output from being affected by the process's file size limit.
         self._reader = None
         if piped:
