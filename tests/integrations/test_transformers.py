@@ -130,6 +130,20 @@ def test_the_parameters_of_a_loss_are_trained_and_not_clipped():
     assert_close(run({}), run(None))
 
 
+def test_weights_that_are_mapped_from_a_file_are_aligned(tmp_path):
+    torch.cat([torch.zeros(1), torch.eye(3).flatten()]).numpy().tofile(tmp_path / "weights")
+    model = Regression()
+    model.weight.data = torch.from_file(str(tmp_path / "weights"), size=10)[1:].view(3, 3)
+    flat = torch.zeros(10)
+    model.view = nn.Parameter(flat[1:], requires_grad=False)
+    trainer, plain = build({}, model=model), build()
+    trainer.train()
+    plain.train()
+    assert model.weight.data_ptr() % 64 == 0
+    assert model.view.data_ptr() == flat[1:].data_ptr()
+    torch.testing.assert_close(model.weight, plain.model.weight)
+
+
 def test_stream():
     options = {"data": Stream(), "max_steps": 8}
     assert_close(train({}, **options).model.weight, train(**options).model.weight)

@@ -62,6 +62,7 @@ from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
 from shoal.integrations.accelerate_state import report_ranks
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
+from shoal.integrations.mapped_weights import align_mapped_weights
 from shoal.integrations.sharding import (
     end_evaluation,
     shard_model,
@@ -217,6 +218,7 @@ class Accelerator(FleetAccelerator):
         trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
         models = [m for m in prepared.models if not trained.isdisjoint(m.parameters())]
         joined = join_modules(models, optimizers)
+        align_mapped_weights(joined)
         run.open(
             _AcceleratorState(self, joined),
             joined,

@@ -53,6 +53,7 @@ from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
+from shoal.integrations.mapped_weights import align_mapped_weights
 from shoal.integrations.sharding import LayerClasses, end_evaluation, shard_model, shard_optimizer
 from shoal.integrations.transformers_arguments import (
     check_arguments,
@@ -312,6 +313,7 @@ class ShoalTrainer(Trainer):
         self._best_checkpoint_metric: float | None = None
         self._last_update: tuple[Any, Any] = (None, None)
         self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
+        align_mapped_weights(self._trained_module)
         state = TransformersState(self)
         if is_sharded_run():
             advice = "Keep its state in an ExportableState callback."
