@@ -7,8 +7,9 @@ import pytest
 import torch
 
 import shoal
+from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.cli import main
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, SYNC_RULES, RunOverrides
+from shoal.distributed.control.overrides import SYNC_RULES, RunOverrides
 from shoal.fleet.overrides.imposed_sync import impose_sync
 from shoal.fleet.strategies.factory import RoundOptions
 from shoal.launcher.config import LaunchConfig

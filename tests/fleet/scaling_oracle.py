@@ -6,7 +6,7 @@ import math
 import torch
 from torch.nn.functional import mse_loss
 
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
+from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import X, Y, make_model, read_weights
 

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import nn
 
 import shoal
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
+from shoal._support.worker_env import ADAPT_VARIABLE, OVERRIDES_VARIABLE
 from shoal.fleet.variables.search import Baseline
 from shoal.testing.threads import run_workers
 from tests.printed import list_printed, list_warnings
@@ -20,6 +20,7 @@ X = torch.arange(16.0)[:, None] / 16
 def adapt(monkeypatch):
     def set_overrides(**others):
         monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps({"adapt": "transformers", **others}))
+        monkeypatch.setenv(ADAPT_VARIABLE, "transformers")
 
     return set_overrides
 

@@ -12,7 +12,7 @@ import torch
 from torch.nn.functional import mse_loss
 from torch.testing import assert_close
 
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
+from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import (
     BY_EPOCHS,

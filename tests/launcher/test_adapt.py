@@ -16,18 +16,23 @@ import torch
 from torch import nn
 
 import shoal
+from shoal._support.worker_env import (
+    ADAPT_VARIABLE,
+    COMMAND_VARIABLE,
+    RUN_FILES_VARIABLE,
+    worker_env,
+)
 from shoal.cli import main
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.integrations import adapt
 from shoal.integrations.adapt import RunCommand
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.worker import adapt_guard
 from shoal.launcher.worker.adapt_guard import require_adapter
 from shoal.launcher.worker.other_launchers import OtherLaunch, find_launch
 from shoal.launcher.worker.trainers import RunningTrainer, find_running_trainer
-from shoal.launcher.worker_group import worker_environment
+from shoal.launcher.worker_group import build_environment
 from tests.launcher.fake_restarts import FakeRun
 from tests.warm_start import run_shoal
 
@@ -57,8 +62,8 @@ def enter_worker(parse, monkeypatch):
     """Give this process the variables with which a command's workers adapt."""
 
     def enter(line="shoal run --adapt transformers train.py"):
-        variables = worker_environment(parse(line), "w0", 0, "", "")
-        for name in (adapt.ADAPT_VARIABLE, adapt.COMMAND_VARIABLE):
+        variables = build_environment(parse(line), "w0", 0, "", "")
+        for name in (ADAPT_VARIABLE, COMMAND_VARIABLE):
             monkeypatch.setenv(name, variables[name])
 
     yield enter
@@ -120,7 +125,7 @@ def test_a_resume_and_a_joining_machine_keep_the_option(given, parse):
     resumed = resume("lightning", given)
     joined = parse("shoal run train.py").with_shared_fields(resumed.shared_fields)
     for config in (resumed, joined):
-        assert worker_environment(config, "w0", 0, "", "")[adapt.ADAPT_VARIABLE] == "lightning"
+        assert build_environment(config, "w0", 0, "", "")[ADAPT_VARIABLE] == "lightning"
 
 
 def test_a_resume_cannot_change_the_option():
@@ -134,9 +139,9 @@ def test_a_resume_cannot_change_the_option():
 
 def test_an_enclosing_run_adapts_nothing(parse, enter_worker):
     enter_worker()
-    assert adapt.is_adapting()
-    inner = worker_environment(parse("shoal run train.py"), "w0", 0, "", "")
-    assert adapt.ADAPT_VARIABLE not in inner
+    assert worker_env.is_adapted
+    inner = build_environment(parse("shoal run train.py"), "w0", 0, "", "")
+    assert ADAPT_VARIABLE not in inner
 
 
 def test_the_restart_advice_is_the_same_command_in_restart_mode(parse, enter_worker):
@@ -346,7 +351,7 @@ def test_other_programs_run_and_so_does_a_launcher_after_the_trainer(enter_worke
 
 
 def test_llamafactory_resumes_with_its_own_syntax(monkeypatch):
-    monkeypatch.setenv(adapt.COMMAND_VARIABLE, RunCommand().to_json())
+    monkeypatch.setenv(COMMAND_VARIABLE, RunCommand().to_json())
     launch = OtherLaunch("torchrun", ["-m", "llamafactory.launcher", "a.yaml", "output_dir=o"])
     assert list_commands(launch.explain("transformers"))[1] == (
         "shoal run --resume-args 'resume_from_checkpoint={directory}' --resume-from "
@@ -426,6 +431,6 @@ def test_the_module_that_a_wrapper_would_start_is_accepted_as_the_program(
 ):
     enter_worker()
     command = RunCommand(program=["-m", "swift.cli.sft", "--model", "m"])
-    monkeypatch.setenv(adapt.COMMAND_VARIABLE, command.to_json())
+    monkeypatch.setenv(COMMAND_VARIABLE, command.to_json())
     with require_adapter():
         frameworks.transformers()

@@ -6,7 +6,7 @@ from shoal.distributed.control.event_script import parse
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, parse_workers
 from shoal.launcher.membership.registry import NO_LIMIT
-from shoal.launcher.worker_group import threads_per_worker, worker_environment
+from shoal.launcher.worker_group import build_environment, threads_per_worker
 
 
 def test_parse_workers():
@@ -56,20 +56,20 @@ def test_worker_environment(tmp_path, monkeypatch):
         checkpoint_seconds=5.0,
         is_checkpoint_interval_given=True,
     )
-    environment = worker_environment(given, "w7", 1, "127.0.0.1:5", "secret")
+    environment = build_environment(given, "w7", 1, "127.0.0.1:5", "secret")
     assert (environment["LOCAL_RANK"], environment["LOCAL_WORLD_SIZE"]) == ("1", "2")
-    assert worker_environment(given, "w8", 3, "127.0.0.1:5", "secret")["LOCAL_WORLD_SIZE"] == "4"
+    assert build_environment(given, "w8", 3, "127.0.0.1:5", "secret")["LOCAL_WORLD_SIZE"] == "4"
     assert environment["OMP_NUM_THREADS"] == "2"
     assert environment["SHOAL_CONTROL"] == "127.0.0.1:5"
     assert environment["SHOAL_TOKEN"] == "secret"
     assert environment["SHOAL_WORKER"] == "w7"
     assert environment["SHOAL_RESUME"] == "1"
     assert environment["SHOAL_CHECKPOINT_SECONDS"] == "5.0"
-    assert "SHOAL_CHECKPOINT_SECONDS" not in worker_environment(settings(tmp_path), "w0", 0, "", "")
+    assert "SHOAL_CHECKPOINT_SECONDS" not in build_environment(settings(tmp_path), "w0", 0, "", "")
     assert threads_per_worker(settings(tmp_path, start=100)) == 1
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     monkeypatch.setenv("SHOAL_RESUME", "1")
-    environment = worker_environment(settings(tmp_path), "w7", 0, "127.0.0.1:5", "secret")
+    environment = build_environment(settings(tmp_path), "w7", 0, "127.0.0.1:5", "secret")
     assert environment["OMP_NUM_THREADS"] == "3"
     assert "SHOAL_RESUME" not in environment
 

@@ -15,7 +15,7 @@ from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, gro
 from shoal.launcher.outputs.display import RunStatusTracker, progress_line
 from shoal.launcher.outputs.summary import build_summary
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
-from shoal.launcher.worker_group import worker_environment
+from shoal.launcher.worker_group import build_environment
 from tests.launcher.supervised import until
 
 TOKEN = "a token"
@@ -230,9 +230,9 @@ def settings(tmp_path, **fields):
 
 def test_the_environment_of_groups(tmp_path, monkeypatch):
     grouped = settings(tmp_path, start=4, groups=2)
-    assert worker_environment(grouped, "w1", 0, "c", "t", 1)["SHOAL_GROUP"] == "1"
+    assert build_environment(grouped, "w1", 0, "c", "t", 1)["SHOAL_GROUP"] == "1"
     monkeypatch.setenv("SHOAL_GROUP", "5")
-    assert "SHOAL_GROUP" not in worker_environment(settings(tmp_path), "w1", 0, "c", "t")
+    assert "SHOAL_GROUP" not in build_environment(settings(tmp_path), "w1", 0, "c", "t")
 
 
 def test_groups_are_shown():

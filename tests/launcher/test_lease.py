@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from shoal._support.bucket import Bucket
+from shoal._support.worker_env import LEASE_VARIABLE, SUPERVISOR_FILE_VARIABLE
 from shoal.distributed.control import failover
-from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
-from shoal.distributed.control.failover import LEASE_VARIABLE, is_revoked
+from shoal.distributed.control.failover import is_revoked
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.fleet.checkpoint.model_file import write_weights
 from shoal.launcher.membership.watchdog import is_running

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from shoal._support.bucket import Bucket
+from shoal._support.worker_env import LEASE_VARIABLE
 from shoal.distributed.control import failover
 from shoal.errors import UsageError
 from shoal.launcher.rundir import RunInUse, RunLock
@@ -198,7 +199,7 @@ def test_a_supervisors_worker_kills_itself_after_a_takeover(run_dir, monkeypatch
     monkeypatch.setattr(signal, "raise_signal", raise_signal)
     assert failover.find_lease() == ""
     holder, record = start_run(run_dir)
-    monkeypatch.setenv(failover.LEASE_VARIABLE, str(holder.find_lease_path(record.launch)))
+    monkeypatch.setenv(LEASE_VARIABLE, str(holder.find_lease_path(record.launch)))
     failover.check_lease()
     acquire(connect(run_dir))
     with pytest.raises(SystemExit):

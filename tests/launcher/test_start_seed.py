@@ -9,7 +9,8 @@ import pytest
 import torch
 
 import shoal
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
+from shoal._support.worker_env import OVERRIDES_VARIABLE
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher.worker import worker_main
 from tests.launcher.supervised import WORKER, stop

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
+from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.launcher.outputs.summary import check_goal
 from shoal.study.advise.probe import open_branches

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.cli import main
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.report.run import load_run

@@ -20,7 +20,6 @@ from shoal._support.parallel import map_in_threads
 from shoal._support.progress import note_progress
 from shoal.errors import ResumableStop, UsageError
 
-URL_VARIABLE = "SHOAL_BUCKET_URL"
 EXTERNAL_FILES = "external-files"
 """Where a run's bucket has the files that were saved outside the run directory."""
 OBSOLETE_KEYS = ".obsolete"

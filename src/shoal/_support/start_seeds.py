@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Callable
 from typing import Any, NamedTuple
-
-START_SEED_VARIABLE = "SHOAL_START_SEED"
 
 # A Mersenne Twister replaces its whole key after this many draws of 32 bits.
 _KEY_WORDS = 624
@@ -18,11 +15,6 @@ class Seeds(NamedTuple):
     numpy: int
     torch: int
     python: int
-
-
-def read_start_seed() -> int | None:
-    text = os.environ.get(START_SEED_VARIABLE)
-    return int(text) if text else None
 
 
 def derive_seeds(seed: int | str) -> Seeds:

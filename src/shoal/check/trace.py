@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from shoal._support.journal import encode, read
+from shoal._support.worker_env import worker_env
 
 Row = dict[str, Any]
 TEXT = "numbers in the text"
@@ -72,8 +73,8 @@ class TraceWriter:
     """A worker's journal. Every row is one write, so threads and loader processes can share it."""
 
     def __init__(self) -> None:
-        self.worker = os.environ["SHOAL_WORKER"]
-        self.directory = Path(os.environ["SHOAL_RUN_DIR"]).parent
+        self.worker = worker_env.name
+        self.directory = worker_env.require_run_dir().parent
         text = (self.directory / "instructions.json").read_text()
         self.instructions = Instructions(**json.loads(text))
         self.has_started = False

@@ -16,6 +16,7 @@ from shoal._support.classes import is_instance
 from shoal._support.patches import Patch
 from shoal._support.torch_internals import input_metadata_of
 from shoal._support.trees import checksum
+from shoal._support.worker_env import worker_env
 from shoal.check import digests
 from shoal.check.across_sizes import HELD_POLICIES
 from shoal.check.resize_worker import ResizeWorker
@@ -47,7 +48,7 @@ class FleetTracer:
     def __init__(self, trace: TraceWriter) -> None:
         self._trace = trace
         self._instructions = trace.instructions
-        self._replica_size = int(os.environ.get("SHOAL_REPLICA_SIZE", "1"))
+        self._replica_size = worker_env.replica_size
         self._survivor = trace.instructions.survivor
         self._joiner = trace.instructions.joiner
         self._fleet: Fleet | None = None

@@ -18,8 +18,8 @@ import traceback
 from typing import Any
 
 from shoal._support.patches import Patch
-from shoal._support.start_seeds import START_SEED_VARIABLE
 from shoal._support.warning_log import SeenWarnings, caveats
+from shoal._support.worker_env import worker_env
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
 from shoal.errors import PlannedRestart, ResumableStop, ShoalError, UsageError
@@ -143,7 +143,8 @@ def main() -> None:
     recorder.install(on_event=functools.partial(exit_before_uploads, trace))
     if trace.instructions.is_survey:
         # Another start seed for the launch would need another fork server.
-        seed_generators(int(os.environ[START_SEED_VARIABLE]) + 1)
+        assert worker_env.start_seed is not None, "the launcher sets it"
+        seed_generators(worker_env.start_seed + 1)
         after_import("torch", shift_seeds)
     after_import("torch.distributed", functools.partial(watch_guards, trace))
     after_import("shoal.fleet.fleet", functools.partial(_trace_fleets, trace))

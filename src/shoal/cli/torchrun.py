@@ -9,11 +9,12 @@ import socket
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from shoal._support.worker_env import TOKEN_VARIABLE
 from shoal.distributed.control.client import MAX_PORT
 from shoal.distributed.control.http import join_address, listen
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, count_devices, is_loopback
-from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
+from shoal.launcher.rundir import read_token
 
 RENDEZVOUS_PORT = 29400
 MASTER_PORT = 29500

@@ -13,12 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from shoal._support.worker_env import worker_env
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import ResumableStop
 from shoal.fleet.checkpoint.final_claim import FinalClaim
 from shoal.fleet.checkpoint.model_file import write_final_weights
 from shoal.fleet.recovery.rank_state import RANKS
-from shoal.fleet.script.advice import is_adapted
 from shoal.fleet.session import Lifecycle
 from shoal.fleet.session.sharded_files import ShardedModelFiles
 from shoal.fleet.state.parts import save_parts
@@ -47,8 +47,8 @@ class FinalResults:
         self._objects_at_stop: dict[str, Any] = {}
         self._final_claim: FinalClaim | None = None
         # Shards stand in for each other in every checkpoint, and groups have no common final barrier.
-        has_one_writer = self._session.executor.sharded is None and "SHOAL_GROUP" not in os.environ
-        if has_one_writer and _is_launched() and self._session.checkpoints is not None:
+        has_one_writer = self._session.executor.sharded is None and not worker_env.has_groups
+        if has_one_writer and worker_env.is_launched and self._session.checkpoints is not None:
             self._final_claim = FinalClaim(self._session.checkpoints.directory)
 
     def announce(self) -> None:
@@ -131,7 +131,7 @@ class FinalResults:
             outcome = self._stand_in_for_writer()
         self._is_checkpointed = False
         self._objects_at_stop = {}
-        if _is_launched():
+        if worker_env.is_launched:
             session.world.event({"kind": "loop_end", **outcome})
         session.steps.report("user")
 
@@ -170,7 +170,7 @@ class FinalResults:
         return self._write_files(None, with_model=True)
 
     def _write_model_or_shard(self, *, with_model: bool) -> dict[str, object]:
-        if is_adapted():  # The tool saves its own model.
+        if worker_env.is_adapted:  # The tool saves its own model.
             return {"model_error": ""}
         if with_model and (run_dir := self._session.recorder.run_dir) is not None:
             return {"model_error": self._try_model(run_dir / "model.safetensors")}
@@ -187,7 +187,7 @@ class FinalResults:
         except Exception as error:
             text = f"Could not write the final model {path}: {error}"
             _log.warning("%s", text)
-            if isinstance(error, OSError) and not _is_launched():
+            if isinstance(error, OSError) and not worker_env.is_launched:
                 self.write_error = text
             return text
         return ""
@@ -205,9 +205,5 @@ class FinalResults:
 
     def skip_final_model(self) -> None:
         """Tell the launcher that no final model is due: only ``epochs``, ``steps`` and ``stop`` write one."""
-        if _is_launched():
+        if worker_env.is_launched:
             self._session.world.event({"kind": "loop_end", "model_error": ""})
-
-
-def _is_launched() -> bool:
-    return "SHOAL_CONTROL" in os.environ

@@ -8,7 +8,6 @@ model. A split batch repeats nothing, but its shares can be unequal.
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import threading
 import traceback
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support import file_events
+from shoal._support.worker_env import worker_env
 from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.default_group.peers import FleetPeers
 from shoal.fleet.optim.scheduler_roles import has_scheduler_members
@@ -201,7 +201,7 @@ class HeldBatchCheck:
     def _advise(self, global_batch: int) -> str:
         source = self._session.epochs.source
         assert source is not None
-        is_launched = "SHOAL_CONTROL" in os.environ
+        is_launched = worker_env.is_launched
         option = name_hold_option(self._session, source, global_batch, is_launched=is_launched)
         if "split:" not in option:
             return (

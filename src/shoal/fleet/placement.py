@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from shoal._support.warning_log import EVENT
+from shoal._support.worker_env import worker_env
 from shoal.errors import UNUSABLE_DEVICE, UsageError
 from shoal.fleet import default_group
 from shoal.fleet.checks.missing_gpu import check_cpu_is_meant
@@ -98,11 +99,7 @@ def resolve_device(
 def _find_local_gpu(count: int) -> int:
     """Return this worker's index among ``count`` visible GPUs."""
     variables = os.environ
-    if (
-        "RANK" not in variables
-        or "SHOAL_CONTROL" in variables
-        or "TORCHELASTIC_RUN_ID" in variables
-    ):
+    if "RANK" not in variables or worker_env.is_launched or "TORCHELASTIC_RUN_ID" in variables:
         return int(variables.get("LOCAL_RANK", "0"))
     # Other launchers, such as srun, may show each task only its own GPU.
     return (

@@ -13,6 +13,7 @@ import os
 import socket
 
 from shoal._support.setup_end import end_setup
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.setup_client import wait_for_fleet
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ResumableStop, UsageError
@@ -31,7 +32,7 @@ class FinishedWorld(SingleWorld):
 def reserve_worker_name() -> None:
     """Raise ``UsageError`` if another live process on this machine acts as this worker. Linux only."""
     # Each worker has its own session, so a process that outlives an earlier run does not count.
-    parts = (os.getsid(0), os.environ.get("SHOAL_WORKER"), os.environ.get("SHOAL_CONTROL"))
+    parts = (os.getsid(0), worker_env.name, worker_env.control_address)
     _bind_name("/".join(map(str, parts)), os.getpid())
 
 
@@ -65,16 +66,17 @@ class FleetSequence:
     def enter(self) -> bool:
         """Wait until the run has reached the script's next fleet, and return whether it is past it."""
         reserve_worker_name()
-        self.number += self._has_joined
+        if self._has_joined:
+            self.number += 1
         self._has_joined = False
-        if self.number and "SHOAL_GROUP" in os.environ:
+        if self.number and worker_env.has_groups:
             raise UsageError(
                 "A run with --groups trains one fleet, but the script called shoal.init again. Start "
                 "a run for each model, or omit --groups."
             )
         try:
             return wait_for_fleet(self.number) > self.number
-        except (KeyError, ResumableStop):
+        except ResumableStop:
             if self.number:
                 raise
             return False  # The first connection explains what is wrong with the environment.

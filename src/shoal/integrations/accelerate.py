@@ -3,6 +3,7 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
+from shoal._support.worker_env import worker_env
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.accelerate_schedules import convert_lambdas, is_ambiguous
 from shoal.integrations.base import (
@@ -10,7 +11,6 @@ from shoal.integrations.base import (
     close_unless_sharded,
     count_start_workers,
     is_first_worker,
-    is_sharded_run,
     join_modules,
     keeping_weights,
     may_join_a_run,
@@ -256,7 +256,7 @@ class Accelerator(FleetAccelerator):
         return super().prepare(*args, **kwargs)
 
     def _shard_trained_models(self, *new: Any) -> None:
-        if not is_sharded_run() or self._run is not None:
+        if not worker_env.is_sharded_run or self._run is not None:
             return
         objects = [*self._prepared.models, *self._prepared.optimizers, *new]
         optimizers = [one for one in objects if isinstance(one, Optimizer)]
@@ -352,7 +352,7 @@ class Accelerator(FleetAccelerator):
     def register_load_state_pre_hook(self, hook: Callable[..., None]) -> Any:
         """Also run the hook when this worker joins or resumes a run."""
         name = "register_load_state_pre_hook() with --replica-size"
-        refuse({name: (is_sharded_run(), "Use register_for_checkpointing().")})
+        refuse({name: (worker_env.is_sharded_run, "Use register_for_checkpointing().")})
         handle = super().register_load_state_pre_hook(hook)
         self._load_hooks = handle.hooks_dict_ref() or {}
         if self._run is not None:  # The run's state may have arrived already.
@@ -700,7 +700,9 @@ class Accelerator(FleetAccelerator):
         return super().gather_values(value, call, is_per_sample=is_per_sample)
 
     def wait_for_everyone(self) -> None:
-        if self._has_left_epochs and is_sharded_run():  # A save of the final model usually follows.
+        if (
+            self._has_left_epochs and worker_env.is_sharded_run
+        ):  # A save of the final model usually follows.
             self._finish_epochs()
         super().wait_for_everyone()
 
@@ -769,7 +771,7 @@ class Accelerator(FleetAccelerator):
         """Run ``action`` on the primary. It reads ``models`` and ``optimizers``, which may be sharded."""
         self._stop_after_break()
         was_sharded = any(part in sharded_by_adapter for one in models for part in one.modules())
-        if is_sharded_run() and (was_sharded or needs_gather(models, optimizers)):
+        if worker_env.is_sharded_run and (was_sharded or needs_gather(models, optimizers)):
             return write_unsharded(
                 self._joined_workers, models, optimizers, partial(self._write, action)
             )
@@ -798,7 +800,7 @@ class Accelerator(FleetAccelerator):
             with self._recording(path, path.parent) if path else nullcontext():
                 write(whole)
 
-        if is_sharded_run() and any(is_sharded(leaf) for _, leaf in walk(obj)):
+        if worker_env.is_sharded_run and any(is_sharded(leaf) for _, leaf in walk(obj)):
             self._stop_after_break()
             write_gathered(self._joined_workers, lambda: obj, save)
         else:
@@ -807,7 +809,7 @@ class Accelerator(FleetAccelerator):
     def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
         """All workers must call this for a sharded model. Only the primary gets entries, as under FSDP."""
         read = partial(super().get_state_dict, model, unwrap)
-        if not (is_sharded_run() and needs_gather([model], [])):
+        if not (worker_env.is_sharded_run and needs_gather([model], [])):
             return read()
         self._stop_after_break()
         states: list[Any] = []
@@ -855,7 +857,7 @@ class Accelerator(FleetAccelerator):
         """Load Accelerate's checkpoint. A joining worker does not need it, and it may be deleted by now."""
         try:
             with ExitStack() as stack:
-                for model in self._prepared.models if is_sharded_run() else ():
+                for model in self._prepared.models if worker_env.is_sharded_run else ():
                     stack.enter_context(showing_ties(model))
                 super().load_state(input_dir, *args, **kwargs)
             self._is_fast_forwarding = self.workers is None

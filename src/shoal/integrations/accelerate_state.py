@@ -16,9 +16,9 @@ import accelerate.data_loader
 from accelerate.state import AcceleratorState, PartialState
 
 from shoal._support.patches import Patch, list_active
+from shoal._support.worker_env import worker_env
 from shoal.fleet import default_group
 from shoal.integrations.accelerate_collectives import find_collectives
-from shoal.integrations.base import is_launched
 
 _RANKS = Patch(
     "The ranks, size and barriers of `accelerate.PartialState`",
@@ -59,7 +59,7 @@ def _make_property(name: str, read: Callable[[], int]) -> property:
         if name not in values:
             raise AttributeError(name)  # Accelerate's __getattr__ explains it.
         is_shared = values is state._shared_state  # A trainer sets the values of its own copy.
-        return read() if is_shared and is_launched() else values[name]
+        return read() if is_shared and worker_env.is_launched else values[name]
 
     def store(state: Any, value: int) -> None:
         vars(state)[name] = value
@@ -93,7 +93,7 @@ def _replace_method(name: str, replacement: Callable[..., Any]) -> None:
 
     @wraps(original)
     def method(*args: Any, **kwargs: Any) -> Any:
-        return (replacement if is_launched() else original)(*args, **kwargs)
+        return (replacement if worker_env.is_launched else original)(*args, **kwargs)
 
     _RANKS.set(PartialState, name, method)
 
@@ -120,5 +120,5 @@ def report_ranks() -> None:
     _RANKS.set(
         accelerate.data_loader,
         "PartialState",
-        lambda: _LoaderState() if is_launched() else PartialState(),
+        lambda: _LoaderState() if worker_env.is_launched else PartialState(),
     )

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import os
 import shlex
 import sys
 from collections.abc import Collection, Sequence
@@ -16,10 +15,8 @@ from itertools import chain
 from types import ModuleType
 
 from shoal._support.import_watch import after_import
+from shoal._support.worker_env import ADAPT_VARIABLE, COMMAND_VARIABLE, worker_env
 
-# The run's ``RunOverrides.adapt``. A fork server gets no overrides, since they may differ between its forks.
-ADAPT_VARIABLE = "SHOAL_ADAPT"
-COMMAND_VARIABLE = "SHOAL_USER_COMMAND"
 LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 # Restart mode refuses these, and cannot resume an adapter's run.
 _NOT_FOR_RESTARTS = frozenset(
@@ -51,7 +48,7 @@ class RunCommand:
     @classmethod
     def from_environment(cls) -> RunCommand:
         """Return the command that the launcher gave this worker."""
-        if text := os.environ.get(COMMAND_VARIABLE):
+        if text := worker_env.user_command:
             return cls(**json.loads(text))
         return cls(program=sys.argv)
 
@@ -68,11 +65,6 @@ class RunCommand:
     def _format(self, added: Sequence[str], omitted: Collection[str]) -> str:
         kept = [option for option in self.options if option[0].partition("=")[0] not in omitted]
         return shlex.join(["shoal", "run", *chain(*kept), *added, *self.program])
-
-
-def is_adapting() -> bool:
-    """Return whether this process runs under ``--adapt``."""
-    return ADAPT_VARIABLE in os.environ
 
 
 def build_variables(framework: str | None, command: RunCommand) -> dict[str, str]:
@@ -97,7 +89,7 @@ def watch_imports() -> None:
     global _framework
     if _framework is not None:
         return
-    _framework = os.environ.get(ADAPT_VARIABLE)
+    _framework = worker_env.adapted_framework
     if _framework == "transformers":
         # By name, because the launcher imports this module, and the adapters import torch and this module.
         transformers_adapt = importlib.import_module("shoal.integrations.transformers_adapt")

@@ -35,6 +35,7 @@ from shoal._support.classes import is_instance
 from shoal._support.patches import Patch
 from shoal._support.tensors import states_equal
 from shoal._support.torch_internals import inner_schedulers_of
+from shoal._support.worker_env import worker_env
 from shoal.data.loaders import parse_loader
 from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun, parse_sync
 from shoal.distributed.control.setup_client import holding_turn, read_start_position
@@ -89,24 +90,14 @@ def require_extra(extra: str, *packages: str) -> None:
             )
 
 
-def is_launched() -> bool:
-    """Whether ``shoal run`` started this process."""
-    return "SHOAL_CONTROL" in os.environ
-
-
-def is_sharded_run() -> bool:
-    """Whether the run has a ``--replica-size``, even if that is 1."""
-    return "SHOAL_REPLICA_SIZE" in os.environ
-
-
 def is_first_worker() -> bool:
     """Whether this worker started the run as rank 0. Its replacement finds its files in use."""
-    return os.environ.get("SHOAL_WORKER", "w0") == "w0"
+    return worker_env.name in ("", "w0")
 
 
 def may_join_a_run() -> bool:
     """Whether the run may be under way, so that it does not need the checkpoint that it began from."""
-    return is_launched() and (not is_first_worker() or os.environ.get("SHOAL_RESUME") == "1")
+    return worker_env.is_launched and (not is_first_worker() or worker_env.is_resume)
 
 
 def refuse(options: Mapping[str, tuple[object, str]]) -> None:
@@ -135,7 +126,7 @@ def patching(obj: object, **attributes: object) -> Iterator[None]:
 
 def count_start_workers() -> int:
     """Return the number of workers that the launcher started with. Groups plan for one."""
-    return _read_position(os.getpid())[1] if is_launched() else 1
+    return _read_position(os.getpid())[1] if worker_env.is_launched else 1
 
 
 def read_start_rank() -> int:
@@ -143,17 +134,17 @@ def read_start_rank() -> int:
 
     An additional worker never has 0, even if the run started with one worker.
     """
-    return _read_position(os.getpid())[0] if is_launched() else 0
+    return _read_position(os.getpid())[0] if worker_env.is_launched else 0
 
 
 @cache
 def _read_position(pid: int) -> tuple[int, int]:
-    return (int(not is_first_worker()), 1) if "SHOAL_GROUP" in os.environ else read_start_position()
+    return (int(not is_first_worker()), 1) if worker_env.has_groups else read_start_position()
 
 
 def taking_turns() -> AbstractContextManager[Any]:
     """Run a block on one worker at a time. Any of them may be the first on its machine."""
-    return holding_turn() if is_launched() else nullcontext()
+    return holding_turn() if worker_env.is_launched else nullcontext()
 
 
 @contextmanager
@@ -378,7 +369,7 @@ class TrainerRun:
         options = self._options
         conflicts = {
             "a sync rule": _has_sync_rule(options),
-            "--replica-size": is_sharded_run(),
+            "--replica-size": worker_env.is_sharded_run,
             "a scaling rule": options.get("scaling") is not None,
             "deterministic=True": options.get("deterministic"),
             "a batch_policy that accumulates": not self._has_rank_batches and self.accumulation > 1,
@@ -426,7 +417,7 @@ class TrainerRun:
             if not repeats_epoch_end:
                 self.fleet._session.epochs.leave_body_to_trainer()
             self.fleet._joins_when_read = False
-            if self.overrides.adapt and not (is_sharded_run() or self.overrides.is_trial):
+            if self.overrides.adapt and not (worker_env.is_sharded_run or self.overrides.is_trial):
                 self.fleet._session.worker_state.base.declare()
             self.fleet._session.steps.on_ranks_used.append(self._note_fleet_batches)
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
@@ -984,7 +975,7 @@ def close_unless_sharded(fleet: Fleet) -> None:
 
     That one closes at exit, or when the next trainer starts.
     """
-    if sys.exception() is not None or not is_sharded_run():
+    if sys.exception() is not None or not worker_env.is_sharded_run:
         fleet.close()
 
 

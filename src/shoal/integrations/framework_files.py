@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 import shutil
 import sys
 import time
@@ -20,6 +19,7 @@ from typing import Any
 
 from shoal._support.fs import write_json
 from shoal._support.setup_end import end_setup
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.checkpoint_store import list_checkpoints
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.fleet import Fleet
@@ -62,7 +62,7 @@ class FrameworkFiles:
         self._checkpoint_moments: dict[int, Moment] = {}
         self._has_begun = False
         # A worker that passes through a finished fleet has a recorder without a directory.
-        run_dir = self._session.recorder.run_dir or os.environ.get("SHOAL_RUN_DIR", "")
+        run_dir = self._session.recorder.run_dir or worker_env.run_dir or ""
         self._run_dir = Path(run_dir).resolve()
         if (checkpoints := self._session.checkpoints) is not None:
             directory = self._run_dir / ".saves" / checkpoints.directory.name

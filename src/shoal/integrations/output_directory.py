@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from shoal.integrations.adapt import is_adapting
+from shoal._support.worker_env import worker_env
 from shoal.integrations.base import taking_turns
 
 _MAX_CONFIGURATION_BYTES = 1 << 16
@@ -27,12 +27,12 @@ _SET_UP_AT = time.time() - 60
 
 def identify_command() -> str | None:
     """Return what equals between workers that share an output directory, or None without a launcher."""
-    return _digest_command(os.getpid()) if "SHOAL_CONTROL" in os.environ else None
+    return _digest_command(os.getpid()) if worker_env.is_launched else None
 
 
 @cache
 def _digest_command(pid: int) -> str:
-    if not is_adapting():
+    if not worker_env.is_adapted:
         # Each launch has its own port, so a resume counts as another command.
         return os.environ.get("MASTER_PORT", "") + repr(sys.argv[1:])
     digest = hashlib.sha256(repr(sys.argv[1:]).encode())
@@ -81,7 +81,7 @@ def _move_entries(directory: Path, target: Path) -> None:
         else:
             shutil.move(entry, target)
     if taken:
-        versions = Path(os.environ["SHOAL_RUN_DIR"], "other_versions")
+        versions = worker_env.require_run_dir() / "other_versions"
         versions.mkdir(exist_ok=True)
         kept = tempfile.mkdtemp(prefix=f"{directory.name}-", dir=versions)
         for entry in taken:

@@ -16,13 +16,13 @@ from shoal._support import private_names
 from shoal._support.dtensors import is_sharded
 from shoal._support.patches import Patch
 from shoal._support.trees import map_tensors
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet import default_group
 from shoal.fleet.default_group.torch_patches import broadcast_module
 from shoal.fleet.fleet import close_fleets_of
 from shoal.fleet.sharding.model import reshard_models
 from shoal.fleet.state.weights import unwrap_compiled
-from shoal.integrations.base import is_sharded_run
 from shoal.integrations.mixed_tensors import MIXED_TENSORS
 from shoal.integrations.shard_saves import shard_saves
 from shoal.integrations.whole_state import accept_whole_state, accept_whole_weights
@@ -131,7 +131,7 @@ def _can_cast(unit: nn.Module) -> bool:
 
 def end_evaluation() -> None:
     """Show the script its parameters again, and not the copies that the last pass has gathered."""
-    if is_sharded_run():
+    if worker_env.is_sharded_run:
         reshard_models()
 
 

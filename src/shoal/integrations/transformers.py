@@ -4,11 +4,11 @@
 from __future__ import annotations
 
 from shoal._support import private_names
+from shoal._support.worker_env import worker_env
 from shoal.integrations.base import (
     TrainerRun,
     check_unwrapped,
     close_unless_sharded,
-    is_sharded_run,
     join_modules,
     may_join_a_run,
     patching,
@@ -47,7 +47,6 @@ from transformers.trainer_utils import (
 )
 
 from shoal._support.patches import Patch
-from shoal._support.start_seeds import read_start_seed
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.fleet import Fleet
@@ -75,7 +74,7 @@ __all__ = ["ShoalTrainer", "elastic"]
 _log = logging.getLogger(__name__)
 # A worker has done so, unless the script trains in a subprocess. Unlike `is_launched`, this test has the
 # same result in a fork server.
-if read_start_seed() is not None:
+if worker_env.start_seed is not None:
     use_own_gpu(transformers.training_args)
 
 TrainerT = TypeVar("TrainerT", bound=Trainer)
@@ -214,7 +213,7 @@ class ShoalTrainer(Trainer):
         refuse({"hyperparameter_search()": (trial is not None, "Start one run for each trial.")})
         self._ignored_keys = args[1] if args[1:] else kwargs.get("ignore_keys_for_eval")
         self._has_checkpoint = bool(resume_from_checkpoint)
-        if is_sharded_run():  # The script may have sharded the model itself.
+        if worker_env.is_sharded_run:  # The script may have sharded the model itself.
             accept_whole_weights(self.model)
         # Trainer prepares, loads its checkpoint and finishes as usual, around a loop of no epochs.
         # The fleet's loop takes the place of the event that precedes that loop.
@@ -242,7 +241,7 @@ class ShoalTrainer(Trainer):
             loader, args.gradient_accumulation_steps, self._options, framework_order=order
         )
         run.framework_trainer = self
-        if is_sharded_run():
+        if worker_env.is_sharded_run:
             uses_bf16 = self.accelerator.mixed_precision == "bf16"
             shard_model(
                 self.model,
@@ -268,7 +267,7 @@ class ShoalTrainer(Trainer):
         return super().create_scheduler(*args, **kwargs)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        if not is_sharded_run():
+        if not worker_env.is_sharded_run:
             return super()._load_optimizer_and_scheduler(checkpoint)
         shard_optimizer(self.optimizer)
         # With several processes, Trainer would load the whole state onto the GPU.
@@ -315,7 +314,7 @@ class ShoalTrainer(Trainer):
         self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
         align_mapped_weights(self._trained_module)
         state = TransformersState(self)
-        if is_sharded_run():
+        if worker_env.is_sharded_run:
             advice = "Keep its state in an ExportableState callback."
             refuse(
                 {
@@ -757,7 +756,7 @@ class ShoalTrainer(Trainer):
         Under ``--replica-size``, all workers must call it.
         """
         save = partial(self._save_whole_model, output_dir, _internal_call)
-        if not is_sharded_run():
+        if not worker_env.is_sharded_run:
             return save()
         write_unsharded(None if self.fleet is None else self._run.workers, [self.model], [], save)
 

@@ -18,10 +18,11 @@ from accelerate.utils import DistributedType
 from transformers.training_args import ParallelMode, TrainingArguments
 
 from shoal._support.patches import Patch, list_active
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.integrations.accelerate_state import report_ranks
-from shoal.integrations.adapt import format_restart_advice, is_adapting
-from shoal.integrations.base import count_start_workers, is_launched, read_start_rank, refuse
+from shoal.integrations.adapt import format_restart_advice
+from shoal.integrations.base import count_start_workers, read_start_rank, refuse
 
 _CLASS = Patch(
     "`__post_init__`, `parallel_mode` and `main_process_first` of `TrainingArguments`, and their "
@@ -48,20 +49,20 @@ def watch_arguments() -> None:
     @wraps(finish)
     def finish_as_distributed(args: TrainingArguments) -> None:
         finish(args)
-        if is_launched() and args.distributed_state is not None:
+        if worker_env.is_launched and args.distributed_state is not None:
             _report_distributed_type(args)
 
     def parallel_mode(args: TrainingArguments) -> ParallelMode:
         mode = read_mode(args)
-        if mode is not ParallelMode.DISTRIBUTED or not is_launched():
+        if mode is not ParallelMode.DISTRIBUTED or not worker_env.is_launched:
             return mode
         # A tool chooses defaults by it, such as dataloader_drop_last. A ported script has no group.
-        is_set_up = is_adapting() and not vars(args.distributed_state).get("has_trainer")
+        is_set_up = worker_env.is_adapted and not vars(args.distributed_state).get("has_trainer")
         return mode if is_set_up else ParallelMode.NOT_PARALLEL
 
     @wraps(go_first)
     def main_process_first(args: TrainingArguments, local: bool = True, desc: str = "work") -> Any:
-        if not is_launched():
+        if not worker_env.is_launched:
             return go_first(args, local, desc)
         state = PartialState()
         return state.local_main_process_first() if local else state.main_process_first()
@@ -76,7 +77,7 @@ def watch_arguments() -> None:
 
 def _is_true_message(record: logging.LogRecord) -> bool:
     is_about_group = str(record.msg).startswith("torch.distributed process group is initialized")
-    return not (is_about_group and is_launched())
+    return not (is_about_group and worker_env.is_launched)
 
 
 def _report_distributed_type(args: TrainingArguments) -> None:
@@ -106,7 +107,7 @@ def refuse_options(args: TrainingArguments, options: Mapping[str, tuple[object, 
     try:
         refuse(options)
     except UsageError as error:
-        if not is_adapting():
+        if not worker_env.is_adapted:
             raise
         pattern = os.path.join(args.output_dir or "trainer_output", "checkpoint-*")
         advice = format_restart_advice(_choose_resume_arguments(), f"{pattern}/trainer_state.json")
@@ -162,12 +163,12 @@ def check_arguments(args: TrainingArguments) -> None:
                 "Use 'random'.",
             ),
             "split_batches": (
-                is_adapting() and getattr(args.accelerator_config, "split_batches", False),
+                worker_env.is_adapted and getattr(args.accelerator_config, "split_batches", False),
                 "Remove it, and divide the batch size by the number of workers.",
             ),
             "DataParallel, torchrun or accelerate launch": (
                 args.n_gpu > 1
-                or (args.parallel_mode is ParallelMode.DISTRIBUTED and not is_launched()),
+                or (args.parallel_mode is ParallelMode.DISTRIBUTED and not worker_env.is_launched),
                 "Start the script with `shoal run`.",
             ),
         },

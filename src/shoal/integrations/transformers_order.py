@@ -12,8 +12,8 @@ import torch
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
+from shoal._support.worker_env import worker_env
 from shoal.data.fingerprint import fingerprint_dataset
-from shoal.integrations.adapt import is_adapting
 from shoal.integrations.base import patching, refuse
 from shoal.integrations.sample_order import (
     AsRank,
@@ -39,7 +39,7 @@ class TrainerOrder:
         self._load = load
         self._is_prepared = False
         # A ported script sees its real rank, and has been told not to take a share.
-        with self._as_rank(0, 1) if is_adapting() else nullcontext():
+        with self._as_rank(0, 1) if worker_env.is_adapted else nullcontext():
             self.loader = self._load_unprepared()
         data_seed = trainer.accelerator.dataloader_config.data_seed
         self.seed: int = torch.initial_seed() if data_seed is None else data_seed
@@ -64,7 +64,7 @@ class TrainerOrder:
             batches = RankBatches(
                 self._list_rank_samplers(order.ranks), accumulation, self._as_rank
             )
-        elif is_adapting() and type(self.loader.batch_sampler) is not BatchSampler:
+        elif worker_env.is_adapted and type(self.loader.batch_sampler) is not BatchSampler:
             batches = RankBatches([self.loader.batch_sampler], accumulation, self._as_rank)
         else:
             return self.loader

@@ -23,11 +23,10 @@ from transformers.trainer import (
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from shoal._support.bucket import URL_VARIABLE
+from shoal._support.worker_env import worker_env
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.adapt import is_adapting
 from shoal.integrations.base import keeping_weights, patching
 from shoal.integrations.output_directory import (
     identify_command,
@@ -155,7 +154,7 @@ class TransformersState:
         vars(trainer).update(state_dict["totals"])
         origin = state_dict.get("output_dir")
         if origin and is_run_directory(origin, state_dict.get("command")):
-            if is_adapting() and trainer.args.output_dir != origin:
+            if worker_env.is_adapted and trainer.args.output_dir != origin:
                 link_to_run_directory(trainer.args.output_dir, origin)
             trainer.args.output_dir = origin
         trainer.state.best_model_checkpoint = self._relocate(
@@ -181,7 +180,7 @@ class TransformersState:
         """Move a path from another machine's ``output_dir`` to this one's."""
         if not path or not origin or not Path(path).is_relative_to(origin):
             return path
-        if os.path.exists(path) and not os.environ.get(URL_VARIABLE):
+        if os.path.exists(path) and not worker_env.bucket_url:
             return path  # A resume may have a new output_dir.
         return os.path.join(self._trainer.args.output_dir, Path(path).relative_to(origin))
 

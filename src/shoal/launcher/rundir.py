@@ -18,6 +18,7 @@ from shoal._support.history import read_series
 from shoal._support.journal import read_batches
 from shoal._support.thinning import count_merged
 from shoal._support.urls import parse_url
+from shoal._support.worker_env import TOKEN_VARIABLE, worker_env
 from shoal.distributed.control.failover import LOCK_FILE
 from shoal.errors import ShoalError, UsageError
 
@@ -26,7 +27,6 @@ CONTROL_FILE = "control.json"
 UPLOADS_FILE = "uploads.json"
 MANIFEST = "manifest.json"
 
-TOKEN_VARIABLE = "SHOAL_TOKEN"
 MIN_TOKEN_LENGTH = 16
 
 
@@ -284,7 +284,7 @@ def new_token() -> str:
     """Return ``SHOAL_TOKEN``, which can be distributed in advance, or a random token."""
     token = os.environ.get(TOKEN_VARIABLE, "")
     # Inside a worker, SHOAL_TOKEN belongs to the enclosing run.
-    if not token or "SHOAL_CONTROL" in os.environ:
+    if not token or worker_env.is_launched:
         return secrets.token_urlsafe(24)
     if len(token) < MIN_TOKEN_LENGTH:
         raise UsageError(

@@ -15,16 +15,33 @@ from typing import Protocol, TypeVar
 
 from shoal._support.fs import write_json
 from shoal._support.limits import available_cpus
-from shoal._support.start_seeds import START_SEED_VARIABLE
-from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
+from shoal._support.worker_env import (
+    ADAPT_VARIABLE,
+    ADVERTISE_VARIABLE,
+    BUCKET_URL_VARIABLE,
+    CHECKPOINT_SECONDS_VARIABLE,
+    COMMAND_VARIABLE,
+    CONTROL_VARIABLE,
+    GROUP_VARIABLE,
+    LEASE_VARIABLE,
+    MAX_WORKERS_VARIABLE,
+    MIN_WORKERS_VARIABLE,
+    OVERRIDES_VARIABLE,
+    PATIENCE_VARIABLE,
+    REPLICA_SIZE_VARIABLE,
+    RESUME_ARGUMENTS_VARIABLE,
+    RESUME_VARIABLE,
+    RUN_DIR_VARIABLE,
+    RUN_FILES_VARIABLE,
+    START_SEED_VARIABLE,
+    SUPERVISOR_FILE_VARIABLE,
+    TOKEN_VARIABLE,
+    WORKER_VARIABLE,
+)
 from shoal.distributed.control.event_script import worker_counts
-from shoal.distributed.control.failover import LEASE_VARIABLE
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
-from shoal.integrations.adapt import ADAPT_VARIABLE, COMMAND_VARIABLE, build_variables
+from shoal.integrations.adapt import build_variables
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
-from shoal.launcher.forking.preload import RESUME_ARGUMENTS_VARIABLE
-from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.membership.devices import DeviceHealth
 from shoal.launcher.membership.registry import NO_LIMIT
 from shoal.launcher.membership.watchdog import is_running
@@ -146,7 +163,7 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
         process = self._process_manager.start(
             "worker_main.py",
             config.command,
-            worker_environment(config, name, local_rank, *control, group) | self._variables,
+            build_environment(config, name, local_rank, *control, group) | self._variables,
             log_file(config.run_dir, name),
         )
         self._process_manager.after_exit(process, partial(self._put_back_files, name))
@@ -204,7 +221,7 @@ def threads_per_worker(config: LaunchConfig) -> int:
     return max(1, available_cpus() // max_workers)
 
 
-def worker_environment(
+def build_environment(
     config: LaunchConfig,
     name: str,
     local_rank: int,
@@ -225,23 +242,26 @@ def worker_environment(
         "PYTHONHASHSEED": str(config.hash_seed),
         START_SEED_VARIABLE: str(config.shared_fields["start_seed"]),
         OVERRIDES_VARIABLE: json.dumps(config.overrides.to_dict()),
-        "SHOAL_CONTROL": control,
-        "SHOAL_TOKEN": token,
-        "SHOAL_WORKER": name,
+        CONTROL_VARIABLE: control,
+        TOKEN_VARIABLE: token,
+        WORKER_VARIABLE: name,
         "LOCAL_RANK": str(local_rank),
         "LOCAL_WORLD_SIZE": str(max(config.start, local_rank + 1)),
         "TORCHELASTIC_ERROR_FILE": str(
             log_file(config.run_dir.resolve(), name).with_suffix(".json")
         ),
-        "SHOAL_ADVERTISE": config.reachable,
-        "SHOAL_RUN_DIR": str(config.run_dir.resolve()),
-        "SHOAL_BUCKET_URL": config.bucket_url,
-        "SHOAL_MIN_WORKERS": str(config.minimum),
-        "SHOAL_MAX_WORKERS": "" if config.maximum == NO_LIMIT else str(config.maximum),
-        "SHOAL_PATIENCE_SECONDS": str(config.patience_seconds),
+        ADVERTISE_VARIABLE: config.reachable,
+        RUN_DIR_VARIABLE: str(config.run_dir.resolve()),
+        BUCKET_URL_VARIABLE: config.bucket_url,
+        MIN_WORKERS_VARIABLE: str(config.minimum),
+        MAX_WORKERS_VARIABLE: "" if config.maximum == NO_LIMIT else str(config.maximum),
+        PATIENCE_VARIABLE: str(config.patience_seconds),
     }
     optional = (
-        "SHOAL_CHECKPOINT_SECONDS",
+        RESUME_VARIABLE,
+        GROUP_VARIABLE,
+        REPLICA_SIZE_VARIABLE,
+        CHECKPOINT_SECONDS_VARIABLE,
         SUPERVISOR_FILE_VARIABLE,
         LEASE_VARIABLE,
         RUN_FILES_VARIABLE,
@@ -249,21 +269,21 @@ def worker_environment(
         ADAPT_VARIABLE,
         COMMAND_VARIABLE,
     )
-    for key in ("SHOAL_RESUME", "SHOAL_GROUP", "SHOAL_REPLICA_SIZE", *optional):
+    for key in optional:
         environment.pop(key, None)  # These would be an enclosing run's.
     if config.joins_training or has_trained(config.run_dir):
         environment[RUN_FILES_VARIABLE] = describe_run(config.run_dir, config.started_at)
     if config.is_checkpoint_interval_given:
-        environment["SHOAL_CHECKPOINT_SECONDS"] = str(config.checkpoint_seconds)
+        environment[CHECKPOINT_SECONDS_VARIABLE] = str(config.checkpoint_seconds)
     if group is not None:
-        environment["SHOAL_GROUP"] = str(group)
+        environment[GROUP_VARIABLE] = str(group)
     if config.allows_fsdp:
-        environment["SHOAL_REPLICA_SIZE"] = str(config.replica_size)
+        environment[REPLICA_SIZE_VARIABLE] = str(config.replica_size)
     if config.resume_arguments or config.local_batch:
         environment[RESUME_ARGUMENTS_VARIABLE] = "1"
     environment |= build_variables(config.overrides.adapt, config.user_command)
     if not config.forks:
         environment[FORK_VARIABLE] = "0"
     if config.resume:
-        environment["SHOAL_RESUME"] = "1"
+        environment[RESUME_VARIABLE] = "1"
     return environment

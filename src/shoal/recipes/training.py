@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -16,6 +15,7 @@ from torch.utils.data import Subset, TensorDataset
 
 from shoal._support.torch_internals import has_native_bf16
 from shoal._support.user_code import wrap_user_errors
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.init import init
@@ -143,7 +143,7 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
         scores = scores or report("val")
         if workload.test is not None:
             report("test")
-        run_dir = options.get("run_dir") or os.environ.get("SHOAL_RUN_DIR")
+        run_dir = options.get("run_dir") or worker_env.run_dir
         if run_dir and "evaluate_model" in settings:
             # The fleet has saved the rule's default model.
             fleet.save(Path(run_dir, "model.safetensors"), which=settings["evaluate_model"])

@@ -5,7 +5,8 @@ import socket
 
 import pytest
 
-from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE, ControlClient
+from shoal._support.worker_env import SUPERVISOR_FILE_VARIABLE
+from shoal.distributed.control.client import ControlClient
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 

@@ -13,7 +13,8 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import shoal
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
+from shoal._support.worker_env import OVERRIDES_VARIABLE
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.fleet.step.batch_policy import batch_policy
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import (

@@ -11,8 +11,9 @@ import pytest
 import torch
 
 import shoal
+from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.cli import main
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet import default_group
 from shoal.report.run import load_run

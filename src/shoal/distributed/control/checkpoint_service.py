@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.checkpoint_store import (
     BLOCK_BYTES,
     DAMAGE,
@@ -22,7 +23,7 @@ from shoal.distributed.control.checkpoint_store import (
     CheckpointStore,
     PendingStatus,
 )
-from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE, ControlClient
+from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.failover import check_supervisor, repeat_through_outage
 from shoal.distributed.control.http import HttpError, HttpRequest, Route
 from shoal.errors import ShoalError, UsageError
@@ -75,7 +76,7 @@ class _DataClient(ControlClient):
         try:
             connection = self._connect(self._timeout_seconds)
             # An agent's worker repeats the call. The supervisor's own cannot lose it and live on.
-            is_remote = SUPERVISOR_FILE_VARIABLE in os.environ
+            is_remote = worker_env.supervisor_file is not None
             connection.idle_seconds = _REPLY_SECONDS if is_remote else math.inf
             headers = {_CALL_HEADER: json.dumps(call)}
             head = connection.request("POST", "/checkpoints", headers, [data])
@@ -99,12 +100,12 @@ class SupervisorCheckpoints(CheckpointStore):
     @classmethod
     def find(cls, directory: Path) -> SupervisorCheckpoints | None:
         """Return the counterpart of a worker's ``directory``, unless the script has chosen its own."""
-        if "SHOAL_CONTROL" not in os.environ:
+        if not worker_env.is_launched:
             return None
-        place = os.path.relpath(directory, os.environ["SHOAL_RUN_DIR"])
+        place = os.path.relpath(directory, worker_env.require_run_dir())
         if not _PLACE.fullmatch(place):
             return None
-        return cls(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"], place)
+        return cls(worker_env.control_address, worker_env.token, place)
 
     def close(self) -> None:
         """Close the connection. The next call reopens it."""

@@ -7,16 +7,15 @@ import functools
 import hashlib
 import json
 import logging
-import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from importlib import metadata, resources
 from importlib.resources.abc import Traversable
-from pathlib import Path
 from typing import Any
 
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.connection import AuthenticationFailed, Connection
 from shoal.distributed.control.security import SUPERVISOR
 from shoal.errors import ShoalError, UsageError
@@ -31,7 +30,6 @@ _ADVICE = {
 _PROTOCOL_PACKAGES = ("data", "distributed", "fleet", "scaling", "sync")
 MAX_PORT = 65535
 TIMEOUT_SECONDS = 10.0
-SUPERVISOR_FILE_VARIABLE = "SHOAL_SUPERVISOR_FILE"
 RETRY_SECONDS = 0.1
 CLOSE_SECONDS = 5.0
 
@@ -223,13 +221,13 @@ class ControlClient(JsonClient):
             )
         super().__init__(address, token, timeout_seconds)
         # A worker's script may also call another run's supervisor.
-        is_own_run = os.environ.get("SHOAL_TOKEN", token) == token
-        self._file = os.environ.get(SUPERVISOR_FILE_VARIABLE) if is_own_run else None
+        is_own_run = worker_env.token in ("", token)
+        self._file = worker_env.supervisor_file if is_own_run else None
 
     def find_address(self) -> str:
         if self._file:
             with contextlib.suppress(OSError):
-                return json.loads(Path(self._file).read_bytes())["address"]
+                return json.loads(self._file.read_bytes())["address"]
         return self.address
 
 

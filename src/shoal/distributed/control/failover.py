@@ -19,12 +19,11 @@ from types import FrameType
 from typing import Any, TypeVar
 
 from shoal._support.patches import Patch
-from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE, ControlClient
+from shoal._support.worker_env import worker_env
+from shoal.distributed.control.client import ControlClient
 from shoal.errors import ResumableStop
 
 LOCK_FILE = ".supervisor.lock"
-LEASE_VARIABLE = "SHOAL_LEASE"
-PATIENCE_VARIABLE = "SHOAL_PATIENCE_SECONDS"
 # Sent by the node agent. Schedulers and scripts already use SIGUSR1 and SIGUSR2.
 SUPERVISOR_LOST_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGXCPU)
 _CHECK_SECONDS = 0.5
@@ -58,15 +57,15 @@ def is_revoked(lease: Path) -> bool:
 
 def find_lease() -> str:
     """Return the path of the lease under which this worker writes, or "" if its files are its own."""
-    if file := os.environ.get(SUPERVISOR_FILE_VARIABLE):
-        return json.loads(Path(file).read_bytes())["lease"]
-    return os.environ.get(LEASE_VARIABLE, "")
+    if file := worker_env.supervisor_file:
+        return json.loads(file.read_bytes())["lease"]
+    return worker_env.lease
 
 
 def check_lease() -> None:
     """Return only if the run's supervisor counts on this worker. Call it just before publishing a file."""
     while (lease := find_lease()) and is_revoked(Path(lease)):
-        if SUPERVISOR_FILE_VARIABLE not in os.environ:
+        if worker_env.supervisor_file is None:
             signal.raise_signal(signal.SIGKILL)  # the script's cleanup code must not write either
         time.sleep(RETRY_SECONDS)  # The agent will name the next lease, or kill this worker.
 
@@ -90,8 +89,8 @@ def repeat_through_outage(request: Callable[[], _T]) -> _T:
         try:
             return request()
         except OSError:
-            if SUPERVISOR_FILE_VARIABLE not in os.environ:
-                patience_seconds = float(os.environ.get(PATIENCE_VARIABLE, 0))
+            if worker_env.supervisor_file is None:
+                patience_seconds = worker_env.patience_seconds or 0.0
                 deadline = min(deadline, time.monotonic() + patience_seconds)
             if time.monotonic() >= deadline:
                 raise
@@ -124,5 +123,5 @@ def watch_supervisor(is_starting: Callable[[], bool]) -> None:
             check_lease()
 
     handle_signal(SUPERVISOR_LOST_SIGNAL, record_loss)
-    if os.environ.get(LEASE_VARIABLE):
+    if worker_env.lease:
         threading.Thread(target=watch_lease, name="shoal-lease", daemon=True).start()

@@ -10,9 +10,9 @@ from itertools import pairwise
 from typing import Any
 
 from shoal._support.config import suggest
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 
-OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
 SCALING_RULES = ("auto", "dynamic", "square_root", "linear", "unscaled")
 # The names of ``shoal.sync.RULES``. Importing that would load torch for every command.
 SYNC_RULES = (
@@ -133,7 +133,7 @@ class RunOverrides:
     @classmethod
     def from_environment(cls) -> RunOverrides:
         """Return the overrides that the launcher gave this worker."""
-        return cls(**json.loads(os.environ.get(OVERRIDES_VARIABLE) or "{}"))
+        return cls(**json.loads(worker_env.overrides or "{}"))
 
 
 def parse_scaling(text: str) -> tuple[str, int | None]:
@@ -227,4 +227,4 @@ def is_under_torchrun() -> bool:
 
 def is_started_by_shoal() -> bool:
     """Whether this process is a worker of ``shoal run``, or a trial of a study or a probe."""
-    return "SHOAL_CONTROL" in os.environ or bool(RunOverrides.from_environment().is_trial)
+    return worker_env.is_launched or bool(RunOverrides.from_environment().is_trial)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-import os
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
 
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.connection import Connection
 from shoal.distributed.control.security import SUPERVISOR
@@ -92,8 +92,8 @@ def _warn_about_takeover() -> None:
 
 
 def _request(method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
-    token = os.environ["SHOAL_TOKEN"]
-    address = ControlClient(os.environ["SHOAL_CONTROL"], token).find_address()
+    token = worker_env.token
+    address = ControlClient(worker_env.control_address, token).find_address()
     try:
         with Connection(address, token, START_SECONDS, listener=SUPERVISOR) as connection:
             head = connection.request(method, path, body=[body])

@@ -19,9 +19,9 @@ import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from shoal._support.heap import list_instances
+from shoal._support.worker_env import worker_env
 from shoal.data.fingerprint import Fingerprint
 from shoal.distributed.base import Membership, World
-from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.gather import all_gather_bytes
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.state.progress import TrainingProgress
@@ -36,7 +36,7 @@ _TORCH_DATASETS = (ConcatDataset, Subset, TensorDataset)
 
 def _advise_on_worker_data() -> str:
     """Return the end of a message, which starts with a space. Under ``--adapt`` there is no such call."""
-    if RunOverrides.from_environment().adapt:
+    if worker_env.is_adapted:
         return ""
     return (
         ' If each worker loads its own shard, pass worker_data="shard" to fleet.batches(). If the values '

@@ -7,22 +7,22 @@ once it has a link under ``external-files/``, and is deleted in the bucket when 
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from shoal._support.bucket import EXTERNAL_FILES, OBSOLETE_KEYS, URL_VARIABLE, Bucket
+from shoal._support.bucket import EXTERNAL_FILES, OBSOLETE_KEYS, Bucket
+from shoal._support.worker_env import worker_env
 
 
 def find_bucket() -> Bucket | None:
     """Return the run's bucket, if it has one."""
-    return Bucket(url) if (url := os.environ.get(URL_VARIABLE)) else None
+    return Bucket(url) if (url := worker_env.bucket_url) else None
 
 
 def name_key(path: Path) -> str:
     """Return a path's key in the bucket. Machines with different working directories agree on it."""
     path = path.parent.resolve() / path.name
-    if path.is_relative_to(run_dir := os.environ["SHOAL_RUN_DIR"]):
+    if path.is_relative_to(run_dir := worker_env.require_run_dir()):
         return path.relative_to(run_dir).as_posix()
     base = Path.cwd() if path.is_relative_to(Path.cwd()) else path.anchor
     key = (EXTERNAL_FILES / path.relative_to(base)).as_posix()
@@ -31,10 +31,10 @@ def name_key(path: Path) -> str:
 
 def keep(path: Path) -> None:
     """Have the launcher upload a file, or the files that a directory has now."""
-    if not os.environ.get(URL_VARIABLE):
+    if not worker_env.bucket_url:
         return
     for file in filter(Path.is_file, [path, *path.rglob("*")]):
-        link = Path(os.environ["SHOAL_RUN_DIR"], name_key(file))
+        link = worker_env.require_run_dir() / name_key(file)
         link.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):  # It has a link, or is in the run directory.
             link.symlink_to(file.absolute())
@@ -42,7 +42,7 @@ def keep(path: Path) -> None:
 
 def delete_later(keys: Iterable[str]) -> None:
     """Have the launcher delete objects, under its lease and after it has uploaded the present files."""
-    with Path(os.environ["SHOAL_RUN_DIR"], OBSOLETE_KEYS).open("a") as file:
+    with (worker_env.require_run_dir() / OBSOLETE_KEYS).open("a") as file:
         file.write("".join(f"{key}\n" for key in keys))
 
 
@@ -52,7 +52,7 @@ def keeping_changes(directory: Path) -> Iterator[None]:
 
     def list_versions() -> set[tuple[Path, int]]:
         found = set()
-        for file in directory.rglob("*") if os.environ.get(URL_VARIABLE) else ():
+        for file in directory.rglob("*") if worker_env.bucket_url else ():
             with contextlib.suppress(OSError):
                 found.add((file, file.stat().st_mtime_ns))
         return found

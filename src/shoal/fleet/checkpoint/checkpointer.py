@@ -36,11 +36,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal._support.bucket import URL_VARIABLE
 from shoal._support.fs import sync_path
 from shoal._support.progress import note_progress
 from shoal._support.tensors import is_dense
 from shoal._support.trees import list_tensors
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.checkpoint_store import (
     DAMAGE,
     KEPT,
@@ -173,9 +173,7 @@ class Checkpointer:
         self._interval_seconds = seconds
         if seconds > max(MIN_SECONDS, _ANNOUNCED_GROWTH * self._announced_seconds):
             self._announced_seconds = seconds
-            option = (
-                "--checkpoint-every" if "SHOAL_CONTROL" in os.environ else "checkpoint_seconds="
-            )
+            option = "--checkpoint-every" if worker_env.is_launched else "checkpoint_seconds="
             self._note(
                 f"Checkpoints are now about {seconds:.0f} s apart, so that they take at most "
                 f"{COST_SHARE:.0%} of the run. Pass {option} to choose the interval."
@@ -259,7 +257,7 @@ class Checkpointer:
 
         Nor may it replace a checkpoint that is on the disk.
         """
-        is_local_command = "SHOAL_CONTROL" in os.environ and not os.environ.get(URL_VARIABLE)
+        is_local_command = worker_env.is_launched and not worker_env.bucket_url
         return is_local_command and not (self.directory / name_step(step)).exists()
 
     def _complete(self, step: int) -> None:

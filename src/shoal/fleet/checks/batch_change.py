@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import os
 
+from shoal._support.worker_env import worker_env
 from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
@@ -30,7 +30,7 @@ class BatchChangeCheck:
     def __init__(self, session: WorkerSession, *, is_launched: bool) -> None:
         self._session = session
         self._is_launched = is_launched
-        self._worker_range = _read_worker_range() if is_launched else None
+        self._worker_range = worker_env.worker_range if is_launched else None
 
     def __call__(self, step: CommittedStep) -> None:
         session = self._session
@@ -86,7 +86,7 @@ class BatchChangeCheck:
     def _describe_range(self) -> str:
         worker_range, self._worker_range = self._worker_range, None
         source = self._session.epochs.source
-        if worker_range is None or source is None or "SHOAL_GROUP" in os.environ:
+        if worker_range is None or source is None or worker_env.has_groups:
             return ""
         smallest, largest = map(source.batching.global_batch, worker_range)
         if smallest == largest:
@@ -103,10 +103,3 @@ class BatchChangeCheck:
         if hold := name_hold_option(self._session, source, batch, is_launched=self._is_launched):
             return f"Hold the batch with {hold}, or scale the rate with {scale}"
         return f"Scale the rate with {scale}, or keep the number of workers fixed"
-
-
-def _read_worker_range() -> tuple[int, int] | None:
-    """Return the MIN and MAX of ``--workers``, if the run has a maximum."""
-    if not os.environ.get("SHOAL_MAX_WORKERS"):
-        return None
-    return int(os.environ["SHOAL_MIN_WORKERS"]), int(os.environ["SHOAL_MAX_WORKERS"])

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-
+from shoal._support.worker_env import worker_env
 from shoal.data.epoch_readers import NoDataReader
 from shoal.fleet.batches.source import BatchSource, ShardSource
 from shoal.fleet.session import WorkerSession
@@ -18,7 +17,7 @@ def can_split_batch(session: WorkerSession, source: BatchSource) -> bool:
     """Whether the run would also work under ``split:N``."""
     settings = source.reader.settings
     is_divisible = not settings.is_prebatched or getattr(settings.sampler, "can_be_split", False)
-    steps_together = session.rounds is None and "SHOAL_GROUP" not in os.environ
+    steps_together = session.rounds is None and not worker_env.has_groups
     return is_divisible and steps_together and not has_own_data(source)
 
 

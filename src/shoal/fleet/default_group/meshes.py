@@ -19,6 +19,7 @@ from torch import Tensor
 from shoal._support import start_seeds, torch_internals
 from shoal._support.dtensors import replica_meshes
 from shoal._support.patches import Patch, Undo
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.default_group.peers import Peers
@@ -172,7 +173,7 @@ class _Meshes:
 
 
 def _has_launchers_seed() -> bool:
-    seed = start_seeds.read_start_seed()
+    seed = worker_env.start_seed
     return seed is not None and torch.initial_seed() == start_seeds.derive_seeds(seed).torch
 
 

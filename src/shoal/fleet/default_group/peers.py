@@ -7,7 +7,6 @@ or between steps (:class:`FleetPeers`), or after the fleet was closed (:class:`S
 from __future__ import annotations
 
 import logging
-import os
 import re
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from shoal._support.worker_env import worker_env
 from shoal.distributed.gather import all_gather_bytes
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
@@ -178,7 +178,7 @@ class FleetPeers:
             _log.warning(
                 "Virtual workers compute in turn, so torch.distributed sees only one worker."
             )
-        elif "SHOAL_GROUP" in os.environ:
+        elif worker_env.has_groups:
             _log.warning(
                 "With --groups, torch.distributed covers this worker's group, and every group has "
                 "a rank 0.%s",

@@ -21,7 +21,8 @@ from functools import partial
 from itertools import takewhile
 from types import FrameType
 
-from shoal.distributed.control.setup_client import SetupClient, allows_fsdp
+from shoal._support.worker_env import worker_env
+from shoal.distributed.control.setup_client import SetupClient
 from shoal.distributed.control.setup_payloads import gather_by_reference
 from shoal.errors import UsageError
 from shoal.fleet.script.advice import advise
@@ -129,7 +130,9 @@ class SetupCalls:
             UsageError: This call, or a peer's, follows skipped ones and is not one that the others make.
         """
         label = payload[: payload.index(b"\0")].decode()
-        return gather_by_reference(partial(self._gather, label), payload, is_sharded=allows_fsdp())
+        return gather_by_reference(
+            partial(self._gather, label), payload, is_sharded=worker_env.is_sharded_run
+        )
 
     def _gather(self, label: str, payload: bytes) -> list[bytes | None]:
         frames = _list_frames()

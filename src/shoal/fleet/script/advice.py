@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from shoal.distributed.control.overrides import RunOverrides
+from shoal._support.worker_env import worker_env
 
 _RESTART_MODE = "If that affects the result, run without --adapt."
-
-
-def is_adapted() -> bool:
-    """Whether the launcher has applied an adapter to code that does not know about shoal."""
-    return RunOverrides.from_environment().adapt is not None
 
 
 def advise(edit: str, command: str = _RESTART_MODE) -> str:
@@ -19,5 +14,5 @@ def advise(edit: str, command: str = _RESTART_MODE) -> str:
         edit: what to change in the script.
         command: what to do under ``--adapt`` instead, or "" if nothing is needed.
     """
-    advice = command if is_adapted() else edit
+    advice = command if worker_env.is_adapted else edit
     return f" {advice}" if advice else ""

@@ -6,9 +6,10 @@ import logging
 from collections.abc import Callable
 
 from shoal._support.warning_log import caveats
+from shoal._support.worker_env import worker_env
 from shoal.distributed.base import Membership
 from shoal.fleet.recovery.worker_state import WorkerState
-from shoal.fleet.script.advice import advise, is_adapted
+from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.session.steps import StepTracker
 
@@ -22,7 +23,7 @@ def report_between_steps(message: str, *values: object) -> None:
 
     A trainer's loop makes its updates inside steps, so there this affects a row of the tool's log.
     """
-    (caveats.info if is_adapted() else _log.warning)(message, *values)
+    (caveats.info if worker_env.is_adapted else _log.warning)(message, *values)
 
 
 class PartialResults:

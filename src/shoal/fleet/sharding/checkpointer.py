@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
@@ -23,6 +22,7 @@ from typing import Any
 
 from shoal._support.dtensors import is_sharded
 from shoal._support.progress import note_progress
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.checkpoint_service import SupervisorCheckpoints
 from shoal.distributed.control.checkpoint_store import (
     WHOLE,
@@ -31,7 +31,6 @@ from shoal.distributed.control.checkpoint_store import (
     PendingStatus,
     name_step,
 )
-from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.distributed.control.failover import check_lease, find_lease
 from shoal.errors import ResumableStop
 from shoal.fleet.checkpoint.checkpointer import (
@@ -184,7 +183,7 @@ class ShardedCheckpointer(Checkpointer):
 
     @property
     def _store(self) -> CheckpointStore:
-        is_shared = SUPERVISOR_FILE_VARIABLE not in os.environ or find_lease()
+        is_shared = worker_env.supervisor_file is None or find_lease()
         return self._local if is_shared or self._supervisor is None else self._supervisor
 
     def load_at_start(self, start: str, find_layout: Callable[[], Layout]) -> dict[str, Any] | None:

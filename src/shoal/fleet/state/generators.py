@@ -22,6 +22,7 @@ import numpy as np
 import torch
 
 from shoal._support import start_seeds
+from shoal._support.worker_env import worker_env
 from shoal.data.randomness import GlobalRandomState, sample_seed
 from shoal.fleet.state.progress import TrainingProgress
 
@@ -92,7 +93,7 @@ class GlobalGenerators:
 
     def _list_unseeded(self) -> list[str]:
         """Name the generators that still have the launcher's seed, which is equal on all workers."""
-        start_seed = start_seeds.read_start_seed()
+        start_seed = worker_env.start_seed
         if start_seed is None or not (self.seeds_whole_steps or self.shares_host_draws):
             return []
         seeds = start_seeds.derive_seeds(start_seed)

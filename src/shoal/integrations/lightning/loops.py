@@ -19,10 +19,11 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from shoal._support.tensors import states_equal
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.base import TrainerRun, is_launched, patching, skip_on_all_workers
+from shoal.integrations.base import TrainerRun, patching, skip_on_all_workers
 from shoal.integrations.lightning.metrics import (
     copy_totals,
     find_metrics,
@@ -116,7 +117,7 @@ class ElasticFitLoop(_FitLoop):
             return
         assert isinstance(loop, ElasticEpochLoop)
         self._end_fetcher()
-        if is_launched():
+        if worker_env.is_launched:
             self.trainer.strategy.restore_signal_handlers()
         elif run.is_at_start and self.skip:
             return

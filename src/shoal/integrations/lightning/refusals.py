@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.integrations import base
-from shoal.integrations.adapt import format_restart_advice, is_adapting
+from shoal.integrations.adapt import format_restart_advice
 from shoal.integrations.lightning.package import PACKAGE, loggers
 
 _TIME_IN_NAME = re.compile(r"\d\d[-_:.]\d\d[-_:.]\d\d|\d{6}")
@@ -19,7 +20,7 @@ _TIME_IN_NAME = re.compile(r"\d\d[-_:.]\d\d[-_:.]\d\d|\d{6}")
 
 def refuse(options: Mapping[str, tuple[object, str]]) -> None:
     """Like ``base.refuse``. The user of ``--adapt`` may not own the script, so that omits the advice."""
-    if not is_adapting():
+    if not worker_env.is_adapted:
         return base.refuse(options)
     if used := [name for name, (is_used, _) in options.items() if is_used]:
         raise UsageError("\n".join(f"shoal does not support {name}." for name in used))
@@ -27,7 +28,9 @@ def refuse(options: Mapping[str, tuple[object, str]]) -> None:
 
 def add_restart_advice(error: BaseException, trainer: Any) -> None:
     """Under ``--adapt``, end a ``UsageError`` with the run's command in restart mode, unless it has one."""
-    if not (is_adapting() and isinstance(error, UsageError)) or "\n  shoal run " in str(error):
+    if not (worker_env.is_adapted and isinstance(error, UsageError)) or "\n  shoal run " in str(
+        error
+    ):
         return
     arguments, lines = "--ckpt_path {checkpoint}", [str(error)]
     if _is_hydra_job():

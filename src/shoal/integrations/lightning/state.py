@@ -12,10 +12,10 @@ from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_only
 
+from shoal._support.worker_env import worker_env
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.adapt import is_adapting
 from shoal.integrations.base import TrainerRun, patching
 from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.lightning.logs import count_rows, rewind_csv, use_directory
@@ -51,7 +51,7 @@ class TrainerState:
         kinds = (loggers.CSVLogger, loggers.TensorBoardLogger)
         self._loggers = [logger for logger in trainer.loggers if isinstance(logger, kinds)]
         self._savers = [c for c in trainer.callbacks if isinstance(c, callbacks.ModelCheckpoint)]
-        for saver in self._savers if is_adapting() else ():
+        for saver in self._savers if worker_env.is_adapted else ():
             # Hydra can give each worker a working directory of its own.
             saver.dirpath = saver.dirpath and _make_absolute(saver.dirpath)
         self.files = {

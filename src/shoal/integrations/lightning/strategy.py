@@ -25,6 +25,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from shoal._support.patches import Patch
 from shoal._support.torch_internals import BatchNormBase, tree_leaves
+from shoal._support.worker_env import worker_env
 from shoal.data.sampler_shares import keep_shares
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
@@ -33,15 +34,13 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import list_fsdp_modules
 from shoal.fleet.step.batch_policy import Split, find_imposed_policy
-from shoal.integrations.adapt import RunCommand, is_adapting
+from shoal.integrations.adapt import RunCommand
 from shoal.integrations.base import (
     TrainerRun,
     close_unless_sharded,
     count_start_workers,
     holds_batch,
     is_first_worker,
-    is_launched,
-    is_sharded_run,
     may_join_a_run,
     patching,
     read_start_rank,
@@ -207,7 +206,7 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShoalStrategy:
         """Share a running fleet with the copy of a callback that refers to the Trainer."""
-        if self._workers is not None or is_sharded_run():
+        if self._workers is not None or worker_env.is_sharded_run:
             return self
         memo[id(self)] = twin = copy.copy(self)
         vars(twin).update(copy.deepcopy(vars(self), memo))
@@ -223,7 +222,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     @property
     def root_device(self) -> torch.device:
         devices = self.parallel_devices or [torch.device("cpu")]
-        if devices[0].type != "cuda" or not is_launched():
+        if devices[0].type != "cuda" or not worker_env.is_launched:
             return devices[0]
         index = int(os.environ["LOCAL_RANK"])
         return devices[index] if index < len(devices) else torch.device("cuda", index)
@@ -245,7 +244,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     @property
     def local_rank(self) -> int:
         """This worker's place on its machine under ``--adapt``, and otherwise 0."""
-        if not is_adapting():
+        if not worker_env.is_adapted:
             return 0
         return self.global_rank if self._loader_size else int(os.environ["LOCAL_RANK"])
 
@@ -269,7 +268,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             self._is_size_hidden = False
             return 1
         if self._is_evaluating:
-            is_in_share = workers and self._loop.val_loop.is_in_share and not is_adapting()
+            is_in_share = workers and self._loop.val_loop.is_in_share and not worker_env.is_adapted
             if not (is_in_share or (workers and workers.shares)):
                 return 1
         if workers is None or self.fleet is None:
@@ -286,7 +285,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     def on_validation_start(self) -> None:
         self._is_evaluating = True
         if (
-            is_adapting() and self._workers is None
+            worker_env.is_adapted and self._workers is None
         ):  # A sum over all workers would repeat the samples.
             self._evaluation.enter_context(default_group.assuming_position(0, 1))
 
@@ -324,7 +323,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         super().setup_environment()
         assert self.lightning_module is not None
         trainer: Any = self.lightning_module.trainer
-        if is_adapting() and (self._replaces_ddp or count_start_workers() > 1):
+        if worker_env.is_adapted and (self._replaces_ddp or count_start_workers() > 1):
             self._set_up_distributed()
         is_held = holds_batch(self._options)
         connector = trainer._data_connector
@@ -342,14 +341,14 @@ class ShoalStrategy(SingleDeviceStrategy):
             if loop is trainer.fit_loop and self._rank_loaders is not None:
                 load = self._load_ranks
             self._patch(source, dataloader=partial(load, source.dataloader))
-        if is_sharded_run():
+        if worker_env.is_sharded_run:
             for loop in (trainer.fit_loop.epoch_loop.val_loop, *loops):
                 self._patch(loop, inference_mode=False)  # FSDP reuses what it has gathered.
             if self.lightning_module.device_mesh is None:
                 self.lightning_module._device_mesh = create_mesh(self.root_device)
         if trainer.state.fn != "fit":
             return
-        if is_sharded_run():
+        if worker_env.is_sharded_run:
             check_sharded_options(trainer)
         _check_options(trainer)
         # The existing loops hold the Trainer's settings and data sources.
@@ -380,7 +379,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     @contextmanager
     def _acting_as_rank(self, rank: int, size: int) -> Iterator[None]:
         # A ported script has been told not to divide its data by what torch.distributed reports.
-        group = acting_as_rank(rank, size) if is_adapting() else nullcontext()
+        group = acting_as_rank(rank, size) if worker_env.is_adapted else nullcontext()
         with group, patching(self, _loader_rank=rank, _loader_size=size):
             yield
 
@@ -395,7 +394,7 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def _call_loader_hook(self, load: Callable[[], Any], rank: int, size: int) -> tuple[Any, bool]:
         """Return the hook's loaders for one rank, and whether it has read that rank."""
-        watching = watching_ranks() if is_adapting() else nullcontext({})
+        watching = watching_ranks() if worker_env.is_adapted else nullcontext({})
         self._reads.clear()
         with self._acting_as_rank(rank, size), watching as places:
             loaders = load()
@@ -467,16 +466,16 @@ class ShoalStrategy(SingleDeviceStrategy):
     @property
     def _is_sharded(self) -> bool:
         module = self.lightning_module
-        return is_sharded_run() and module is not None and bool(list_fsdp_modules(module))
+        return worker_env.is_sharded_run and module is not None and bool(list_fsdp_modules(module))
 
     @property
     def _may_have_shards(self) -> bool:
         """After ``fit()``, the optimizer's state can be sharded although the model is whole."""
-        return self._is_sharded or (is_sharded_run() and self.fleet is not None)
+        return self._is_sharded or (worker_env.is_sharded_run and self.fleet is not None)
 
     def model_to_device(self) -> None:
         module: Any = self.lightning_module
-        if self._is_sharded or (is_sharded_run() and module.trainer.state.fn == "fit"):
+        if self._is_sharded or (worker_env.is_sharded_run and module.trainer.state.fn == "fit"):
             materialize(module, self.root_device)
             uses_bf16 = self.precision_plugin.precision == "bf16-mixed"
             shard_model(
@@ -492,7 +491,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         super().model_to_device()
 
     def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
-        if is_sharded_run():
+        if worker_env.is_sharded_run:
             assert self.lightning_module is not None
             materialize(self.lightning_module, self.root_device)
             accept_whole_weights(self.lightning_module)
@@ -565,7 +564,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         if scaler is not None and not is_manual:
             _SCALER.set(self.precision_plugin, "scaler", None)
             self._scales_loss = True
-        if is_sharded_run() and not is_manual:
+        if worker_env.is_sharded_run and not is_manual:
             shard_optimizer(self.optimizers[0])
         # Lightning would restore the rest of ckpt_path later, over the state of a run in progress.
         connector = trainer._checkpoint_connector
@@ -668,7 +667,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     # Steps
 
     def _run_step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not is_sharded_run():
+        if not worker_env.is_sharded_run:
             return step(*args, **kwargs)
         return run_as_forward(self.lightning_module, partial(step, *args, **kwargs))
 
@@ -747,7 +746,7 @@ class ShoalStrategy(SingleDeviceStrategy):
                 "values. A joiner repeats the start hooks alone%s.",
                 sorted(values),
                 find_caller(),
-                "" if is_adapting() else ": broadcast in setup() instead",
+                "" if worker_env.is_adapted else ": broadcast in setup() instead",
             )
         return values.get(src, values[min(values)])
 
@@ -778,13 +777,13 @@ class ShoalStrategy(SingleDeviceStrategy):
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         workers = self._workers
         # A script that was written for DDP expects the ranks' dimension even on one of them.
-        local = tensor[None] if is_adapting() and dist.is_initialized() else tensor
+        local = tensor[None] if worker_env.is_adapted and dist.is_initialized() else tensor
         if workers is None or self.fleet is None:
             return local
         if self._loop.is_in_batch:
             self._loop.warn_if_ranks_are_missing("all_gather()")
         is_in_share = self._loop.val_loop.is_in_share
-        if self.fleet.workers == 1 or (is_in_share and is_adapting()):
+        if self.fleet.workers == 1 or (is_in_share and worker_env.is_adapted):
             return local
         if is_in_share or (workers.shares and not workers.can_gather):
             raise UsageError(
@@ -928,7 +927,9 @@ def _require_all_ranks(run: TrainerRun) -> None:
 
 
 def _warn_about_shards(finding: str) -> None:
-    if is_adapting():  # Its user may not own the script. Workers whose data differ still raise.
+    if (
+        worker_env.is_adapted
+    ):  # Its user may not own the script. Workers whose data differ still raise.
         return
     _log.warning(
         "%s. If it selects a shard of the data without a DistributedSampler, training and metrics miss "
@@ -960,7 +961,7 @@ def _check_options(trainer: Any) -> None:
                 'Use ShoalStrategy(batch_norm="sync").',
             ),
             "several devices in one process": (
-                trainer.strategy.parallel_devices[1:] and not is_launched(),
+                trainer.strategy.parallel_devices[1:] and not worker_env.is_launched,
                 "Pass devices=1, or start the script with `shoal run --workers N`.",
             ),
             "a duration as val_check_interval": (

@@ -20,8 +20,9 @@ from typing import IO, ClassVar, NoReturn
 
 from shoal._support.fs import open_nameless_file
 from shoal._support.processes import LoggedTerminal, adopt_orphans
+from shoal._support.worker_env import RUN_FILES_VARIABLE
 from shoal.launcher.forking.preload import is_per_process
-from shoal.launcher.forking.server import RESTART_MARK, RUN_FILES_VARIABLE, SERVER_VARIABLE
+from shoal.launcher.forking.server import RESTART_MARK, SERVER_VARIABLE
 
 # "0" turns forking off.
 FORK_VARIABLE = "SHOAL_FORK"

@@ -21,7 +21,7 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
 from shoal._support.patches import Patch
-from shoal.integrations.adapt import ADAPT_VARIABLE
+from shoal._support.worker_env import COMMON_VARIABLES, RUN_DIR_VARIABLE, worker_env
 from shoal.launcher.forking.imports import is_library_file
 from shoal.launcher.forking.late_imports import LateImport
 
@@ -41,9 +41,7 @@ _TORCHRUN_VARIABLES = {
     *("TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_RUN_ID"),
     *("TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_ERROR_FILE"),
 }
-# Set if a restart adds arguments to the script's, or fills in their placeholders.
-RESUME_ARGUMENTS_VARIABLE = "SHOAL_ADDS_ARGUMENTS"
-ARGUMENT_MACROS = {"${local_rank}": "LOCAL_RANK", "${SHOAL_RUN_DIR}": "SHOAL_RUN_DIR"}
+ARGUMENT_MACROS = {"${local_rank}": "LOCAL_RANK", "${SHOAL_RUN_DIR}": RUN_DIR_VARIABLE}
 """What a worker replaces in the script's arguments, and the variable that it puts there."""
 # In torch 2.9, its temporary directory serves only RPC's remote modules.
 _UNUSED_DIRECTORY_OWNER = "torch.distributed.nn.jit.instantiator"
@@ -68,8 +66,9 @@ _FORK = Patch(
 
 def is_per_process(name: str) -> bool:
     """Return whether a variable may differ between the forks of one server."""
-    is_common = name in ("SHOAL_START_SEED", ADAPT_VARIABLE, RESUME_ARGUMENTS_VARIABLE)
-    return (name.startswith("SHOAL_") and not is_common) or name in _TORCHRUN_VARIABLES
+    if name.startswith("SHOAL_"):
+        return name not in COMMON_VARIABLES
+    return name in _TORCHRUN_VARIABLES
 
 
 def correct_rank_holders() -> None:
@@ -327,12 +326,11 @@ class Preload:
         def note_read() -> None:
             self._hazard = "reads the script's arguments"
 
-        is_extended = RESUME_ARGUMENTS_VARIABLE in os.environ
+        is_extended = worker_env.may_change_arguments
         has_macro = any(macro in argument for macro in ARGUMENT_MACROS for argument in sys.argv)
         if (is_extended or has_macro) and not isinstance(sys.argv, _WatchedArguments):
-            sys.argv = _WatchedArguments(
-                sys.argv
-            )  # It stays, since an import may keep a reference.
+            # It stays, since an import may keep a reference.
+            sys.argv = _WatchedArguments(sys.argv)
         if isinstance(arguments := sys.argv, _WatchedArguments):
             _WATCHES.set(arguments, "on_read", note_read)
 

@@ -30,8 +30,6 @@ from shoal.launcher.forking.preload import NEVER, Preload, UnsafeImport
 
 # The owner's pid, the socket, and after a restart the number of statements that are safe.
 SERVER_VARIABLE = "SHOAL_FORK_SERVER"
-# The directory and start time of a run that has trained. The server gets that of its first process.
-RUN_FILES_VARIABLE = "SHOAL_RUN_FILES"
 # Every process gets what the server has printed since this mark.
 RESTART_MARK = b"\0shoal\0"
 # Forking a process with torch is slow on a busy machine, so batches of this size are forked in parallel.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import ray
 
+from shoal._support.worker_env import WorkerEnvironment
 from shoal.distributed.control.client import versions
 from shoal.distributed.control.security import TLS_VARIABLES
 from shoal.launcher.forking.client import ChildProcess
@@ -58,12 +59,14 @@ class ProcessActor:
     ) -> None:
         os.chdir(cwd)
         self._child = self._manager.start(program, arguments, {**os.environ, **environment}, log)
-        if name := environment.get("SHOAL_WORKER"):
+        worker = WorkerEnvironment(environment)
+        if worker.name:
             os.environ.update(
                 {key: environment[key] for key in TLS_VARIABLES if key in environment}
             )
-            control = environment["SHOAL_CONTROL"], environment["SHOAL_TOKEN"]
-            self._heartbeat = Heartbeat(*control, {name: self._child})
+            self._heartbeat = Heartbeat(
+                worker.control_address, worker.token, {worker.name: self._child}
+            )
 
     def send(self, signum: int) -> None:
         self._child.send(signum)

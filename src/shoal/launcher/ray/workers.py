@@ -16,7 +16,7 @@ from typing import TextIO
 import ray
 
 from shoal._support.console import LiveDisplay
-from shoal.distributed.control.failover import LEASE_VARIABLE
+from shoal._support.worker_env import ADVERTISE_VARIABLE, LEASE_VARIABLE
 from shoal.distributed.control.security import TLS_VARIABLES
 from shoal.errors import UsageError
 from shoal.launcher import rundir
@@ -27,7 +27,7 @@ from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.ray.actor import PACKAGE
 from shoal.launcher.ray.cluster import connect, parse_resources
 from shoal.launcher.ray.pool import ActorPool, RayProcess
-from shoal.launcher.worker_group import Endpoint, WorkerGroup, worker_environment
+from shoal.launcher.worker_group import Endpoint, WorkerGroup, build_environment
 
 
 def run_on_ray(
@@ -101,9 +101,9 @@ class RayWorkerGroup(WorkerGroup[RayProcess]):
         if config.runner or config.module:  # The command starts with a file of shoal's.
             command[0] = str(node.package / Path(command[0]).relative_to(PACKAGE))
         # Ray shows each actor only its own GPUs, so every local rank is 0.
-        environment = worker_environment(config, name, 0, run.address, run.token, group, {}) | {
+        environment = build_environment(config, name, 0, run.address, run.token, group, {}) | {
             "OMP_NUM_THREADS": str(self.threads),
-            "SHOAL_ADVERTISE": node.address,
+            ADVERTISE_VARIABLE: node.address,
             **{key: os.environ[key] for key in TLS_VARIABLES if key in os.environ},
             LEASE_VARIABLE: str(run.lease),
         }

@@ -16,9 +16,9 @@ from typing import Any, NoReturn
 from shoal._support.first_use import on_init
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
-from shoal.integrations.adapt import ADAPT_VARIABLE, RunCommand
-from shoal.launcher.forking.server import RUN_FILES_VARIABLE
+from shoal.integrations.adapt import RunCommand
 from shoal.launcher.worker import other_launchers
 from shoal.launcher.worker.other_launchers import OtherLaunch, find_launch
 from shoal.launcher.worker.trainers import TRAINER_MODULES, find_running_trainer
@@ -52,7 +52,7 @@ def require_adapter() -> Iterator[None]:
     Raises:
         UsageError: It steps an optimizer outside a trainer, starts another launcher, or creates no trainer.
     """
-    if (framework := os.environ.get(ADAPT_VARIABLE)) is None:
+    if (framework := worker_env.adapted_framework) is None:
         yield
         return
     guard = AdaptGuard(framework)
@@ -81,7 +81,7 @@ class AdaptGuard:
         self._refusal: UsageError | None = None
         # A later worker may find that its work is done, and a script may evaluate on one rank.
         is_rank_zero = os.environ.get("RANK", "0") == "0"
-        self._needs_trainer = is_rank_zero and RUN_FILES_VARIABLE not in os.environ
+        self._needs_trainer = is_rank_zero and not worker_env.run_files
 
     @property
     def _is_watching(self) -> bool:

@@ -24,8 +24,8 @@ from shoal._support.patches import Patch, Undo
 from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
+from shoal._support.worker_env import worker_env
 from shoal.errors import ResumableStop, ShoalError
-from shoal.integrations.adapt import is_adapting
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.size_placeholders import ACCUMULATION, fill_placeholders
 from shoal.launcher.worker import script_traits
@@ -129,7 +129,7 @@ class ScriptLink:
         """Set torchrun's variables, and return the script's ``arguments`` as this start needs them."""
         self._pid = os.getpid()
         self._seed = seed
-        address = os.environ.get("SHOAL_ADVERTISE", "127.0.0.1")
+        address = worker_env.advertised_host
         port = reserve_port("")
         while not (reply := self._call("variables", address=address, port=port)):
             pass
@@ -137,7 +137,7 @@ class ScriptLink:
         self._port = reply["variables"].get("MASTER_PORT")
         self._is_rank_zero = reply["variables"].get("RANK") == "0"
         on_first_use.append(self._note_use)
-        self.uses_shoal = reply["mode"].startswith("elastic") or is_adapting()
+        self.uses_shoal = reply["mode"].startswith("elastic") or worker_env.is_adapted
         self._stop_noting_reads = watch_reads(early_reads)
         if not self.uses_shoal:
             after_import("torch.optim.optimizer", self._count_steps)
@@ -156,7 +156,7 @@ class ScriptLink:
     def _claim_checkpoints(self, pattern: str) -> None:
         from shoal.launcher.worker.checkpoint_claims import CheckpointClaims
 
-        control = os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"]
+        control = worker_env.control_address, worker_env.token
         self._send_claims = CheckpointClaims(CheckpointPattern(pattern, Path.cwd()), *control).send
 
     def _note_use(self) -> None:
@@ -181,7 +181,7 @@ class ScriptLink:
         end_setup()  # The script's own resume decides what becomes of its files.
         os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
         if self._seed is not None:
-            label = f"{os.environ['RANK']} {os.environ['SHOAL_WORKER']}"
+            label = f"{os.environ['RANK']} {worker_env.name}"
             separate_generators(self._seed, label)
         after_import("accelerate.scheduler", self._watch_scheduler)
         self._reporter = BackgroundCaller(self._connect(), self._report, self._flush)
@@ -262,7 +262,7 @@ class ScriptLink:
         check_lease()
         self._send_claims()
         steps = self._steps
-        body = {"name": os.environ["SHOAL_WORKER"], "steps": steps, "writes": self.writes}
+        body = {"name": worker_env.name, "steps": steps, "writes": self.writes}
         if self._is_rank_zero:
             times = self._step_times.copy()
             body |= {
@@ -290,9 +290,9 @@ class ScriptLink:
     def _connect(self) -> ControlClient:
         from shoal.distributed.control.client import ControlClient
 
-        return ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+        return ControlClient(worker_env.control_address, worker_env.token)
 
     def _call(self, route: str, **body: object) -> dict[str, Any]:
         from shoal.distributed.control.supervisor_client import call_as_worker
 
-        return call_as_worker(self._connect(), os.environ["SHOAL_WORKER"], route, **body)
+        return call_as_worker(self._connect(), worker_env.name, route, **body)

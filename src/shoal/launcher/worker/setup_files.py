@@ -28,8 +28,7 @@ from shoal._support.file_events import Action, Change
 from shoal._support.fs import atomic_path
 from shoal._support.heap import list_instances
 from shoal._support.setup_end import end_setup, on_setup_end
-from shoal.integrations.adapt import is_adapting
-from shoal.launcher.forking.server import RUN_FILES_VARIABLE
+from shoal._support.worker_env import worker_env
 from shoal.launcher.worker.kept_files import KeptFiles, is_text
 
 _FORK_SERVER = "imports"
@@ -52,9 +51,9 @@ def describe_run(run_dir: Path, started_at: float) -> str:
 def protect_run_files() -> None:
     """If this process repeats the set-up of a run that has trained, protect the files until set-up ends."""
     end_setup()  # that of the fork server, whose guard this process may have inherited
-    if run := os.environ.get(RUN_FILES_VARIABLE):
+    if run := worker_env.run_files:
         run_dir, started_at = json.loads(run)
-        guard = SetupGuard(Path(run_dir), started_at, os.environ.get("SHOAL_WORKER", _FORK_SERVER))
+        guard = SetupGuard(Path(run_dir), started_at, worker_env.name or _FORK_SERVER)
         guard.begin()
         on_setup_end.append(guard.end)
 
@@ -103,7 +102,7 @@ class SetupGuard:
 
     def _describe(self) -> str:
         # Tools replace their logs at every start, and their user can do nothing about that.
-        return self._kept.take_message(only_failures=is_adapting())
+        return self._kept.take_message(only_failures=worker_env.is_adapted)
 
     def _put_back(self) -> None:
         self._note_finished_changes()

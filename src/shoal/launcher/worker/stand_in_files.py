@@ -7,12 +7,12 @@ The same holds for any model after a repeated evaluation, whose scores are those
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
 from shoal._support.file_events import Change
+from shoal._support.worker_env import worker_env
 from shoal.launcher.worker.setup_files import SetupGuard, find_writers
 
 
@@ -44,7 +44,7 @@ def _is_written(path: Path) -> bool:
 
 def guard_files() -> Callable[[], None]:
     """Begin to keep files of any age, and return the function that puts them back."""
-    run_dir = Path(os.environ["SHOAL_RUN_DIR"]).resolve()
-    guard = StandInGuard(run_dir, 0.0, f"{os.environ['SHOAL_WORKER']}-invalid")
+    run_dir = worker_env.require_run_dir().resolve()
+    guard = StandInGuard(run_dir, 0.0, f"{worker_env.name}-invalid")
     guard.begin()
     return guard.end

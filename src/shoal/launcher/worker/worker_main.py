@@ -25,7 +25,7 @@ from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent
 from shoal._support.setup_end import end_setup, on_setup_end
 from shoal._support.stand_ins import on_stand_ins
-from shoal._support.start_seeds import read_start_seed
+from shoal._support.worker_env import worker_env
 from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
 from shoal.integrations import adapt
 from shoal.integrations.transformers_device import use_own_gpu
@@ -144,7 +144,7 @@ def find_expected_error(error: BaseException) -> BaseException:
     cause: BaseException | None = error
     if isinstance(error, SystemExit):
         cause = None if error.code in (None, 0) else error.__context__
-    while adapt.is_adapting() and cause is not None:
+    while worker_env.is_adapted and cause is not None:
         if expected_exit_code(cause) is not None:
             return cause
         cause = cause.__cause__
@@ -163,9 +163,9 @@ def was_unneeded() -> bool:
     """Ask the supervisor whether this worker became unnecessary before it trained."""
     from shoal.distributed.control.client import ControlClient
 
-    name = os.environ["SHOAL_WORKER"]
+    name = worker_env.name
     try:
-        client = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+        client = ControlClient(worker_env.control_address, worker_env.token)
         state = client.call("watch", {"name": name, "seen": -1})
         client.close()
     except (OSError, ShoalError):
@@ -276,7 +276,7 @@ def prepare() -> None:
     # These imports are most of a worker's start-up, and a sixth of them is garbage collection.
     for name in ("torch", *TRAINING_MODULES):
         after_import(name, lambda _module: None)
-    if (seed := read_start_seed()) is not None:
+    if (seed := worker_env.start_seed) is not None:
         seed_generators(seed)
 
 
@@ -304,8 +304,8 @@ def main(script: str, arguments: list[str]) -> int:
     protect_run_files()
     on_stand_ins[:] = [guard_files]
     try:
-        if "SHOAL_CONTROL" in os.environ:
-            arguments = _link.start(read_start_seed(), arguments)
+        if worker_env.is_launched:
+            arguments = _link.start(worker_env.start_seed, arguments)
             correct_rank_holders()
         # In place, because the fork server's imports may refer to this list.
         sys.argv[:] = [script, *map(expand_macros, arguments)]
@@ -327,7 +327,7 @@ def main(script: str, arguments: list[str]) -> int:
             text = "".join(traceback.format_exception(type(error), error, trace))
             sys.stderr.write(text)
             _link.report_error(text)
-            is_unedited = _link.is_restart_mode or adapt.is_adapting()
+            is_unedited = _link.is_restart_mode or worker_env.is_adapted
             if is_unedited or not lacks_process_group(error):
                 return end_output(1)
             return end_output(USAGE, f"shoal: {NO_PROCESS_GROUP}\n")

@@ -10,7 +10,6 @@ has joined and taken a few steps.
 from __future__ import annotations
 
 import argparse
-import os
 import time
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ import torch
 from torch import nn
 
 import shoal
+from shoal._support.worker_env import worker_env
 from shoal.sync import Leader
 from shoal.workloads.load import load_workload
 from shoal.workloads.workload import cross_entropy
@@ -48,7 +48,7 @@ def main() -> None:
     parser.add_argument("--pace", type=float, default=0.0)
     options = parser.parse_args()
     torch.set_num_threads(1)
-    name = os.environ["SHOAL_WORKER"]
+    name = worker_env.name
     workload = load_workload(WORKLOAD)
     x, y = workload.split("train")
     data = (x, y, torch.arange(len(x)))

@@ -18,16 +18,30 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from shoal._support.worker_env import (
+    ADAPT_VARIABLE,
+    COMMAND_VARIABLE,
+    CONTROL_VARIABLE,
+    RESUME_VARIABLE,
+    RUN_DIR_VARIABLE,
+)
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.integrations.adapt import ADAPT_VARIABLE, COMMAND_VARIABLE, RunCommand, build_variables
+from shoal.integrations.adapt import RunCommand, build_variables
 from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.scaling.recorded import Settings
 from shoal.study.studied_script import ScriptCommand
 
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
-_RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
-_RUN_VARIABLES += (ADAPT_VARIABLE, COMMAND_VARIABLE)
+_RUN_VARIABLES = (
+    CONTROL_VARIABLE,
+    RUN_DIR_VARIABLE,
+    RESUME_VARIABLE,
+    ADAPT_VARIABLE,
+    COMMAND_VARIABLE,
+    "RANK",
+    "WORLD_SIZE",
+)
 _LOG_LINES = 12
 
 

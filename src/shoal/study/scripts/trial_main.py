@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent, release_descriptors
+from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.check.file_changes import FileChangeRecorder
-from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError, UsageError
 from shoal.integrations import adapt
 from shoal.launcher.forking.imports import LeadingImports
