@@ -37,7 +37,7 @@ def train_shoal(
 ) -> Iterator[dict[str, Tensor] | None]:
     # The default world would start training before the other hosts have joined.
     link = connect()
-    timing = ElasticTimeouts().with_options(link.timeouts)
+    timing = ElasticTimeouts().with_options(link.state.timeouts)
     world = ElasticWorld(link, timing=timing, min_workers=method.workers)
     fleet = shoal.init(model, optimizer, sync=method.rule, wire=method.wire, seed=seed, world=world)
     batches = fleet.steps(train, local_batch=method.local_batch, max_samples=2 * MAX_SAMPLES)

@@ -14,6 +14,7 @@ import os
 import sys
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -205,7 +206,7 @@ def disconnect_after_a_round(trigger):
 
 def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     if (directory / "ignore-remote-leaves").exists() and os.environ["SHOAL_WORKER"][0] == "x":
-        HttpSupervisorClient.is_stopping = False
+        HttpSupervisorClient.state = property(lambda link: replace(link._state, is_stopping=False))
         HttpSupervisorClient.leave_requested = lambda self: False
     hang_in_a_sum(directory / f"hang-{os.getpid()}")
     disconnect_after_a_round(directory / f"disconnect-{os.getpid()}")

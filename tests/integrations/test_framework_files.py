@@ -32,7 +32,7 @@ class Worker:
         self.checkpoints = None
         if has_run:
             self.checkpoints = SimpleNamespace(directory=CHECKPOINTS, has_step=lambda _: False)
-        self.files = FrameworkFiles(self, may_continue=may_continue)
+        self.files = FrameworkFiles(self, self._session, may_continue=may_continue)
         if step:
             self.files.load_moment(moment)
 

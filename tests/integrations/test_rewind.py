@@ -221,7 +221,7 @@ def test_a_successor_undoes_its_old_saves_only_if_no_step_has_committed(kill_ste
         model = Model()
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         with shoal.init(model, optimizer, world=world, run_dir="run") as fleet:
-            files = FrameworkFiles(fleet, may_continue=True)
+            files = FrameworkFiles(fleet, fleet._session, may_continue=True)
             is_first = fleet.is_primary
             if not is_first:  # The first primary dies early, or does not see this journal.
                 files.begin()

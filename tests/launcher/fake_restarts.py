@@ -161,7 +161,7 @@ class FakeRun:
     def _tick(self, seconds):
         self.now += seconds
         registry = self.registry
-        registry.on_heartbeat(
+        registry.routes.on_heartbeat(
             {m.name: True for m in registry.alive() if m.host and m.host not in self.silent}
         )
         for member in registry.alive():
@@ -180,7 +180,8 @@ class FakeRun:
         for host in self._restarting.keys() - {member.host for member in registry.alive()}:
             self.routes.on_join(self._restarting.pop(host), host, versions())
         while (
-            self.restarts.allows_starts(self.now) and self.hosts.count("") < registry.target_local
+            self.restarts.allows_starts(self.now)
+            and self.hosts.count("") < registry.size.target_local
         ):
             registry.add()
         self.restarts.begin_if_ready(self.now)

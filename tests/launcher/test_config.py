@@ -5,7 +5,7 @@ import pytest
 from shoal.distributed.control.event_script import parse
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, parse_workers
-from shoal.launcher.membership.registry import NO_LIMIT
+from shoal.launcher.membership.size import NO_LIMIT
 from shoal.launcher.worker_group import build_environment, threads_per_worker
 
 

@@ -30,9 +30,9 @@ train({"kind": "loop_end", "model_error": ""})
 
 
 def ask(registry, demand, workers):
-    registry.on_progress("w0", {"commits": 1, "lr": 0.1, "wanted_workers": workers}, 0.0)
+    registry.routes.on_progress("w0", {"commits": 1, "lr": 0.1, "wanted_workers": workers}, 0.0)
     demand.update()
-    return demand.wanted, registry.target_local
+    return demand.wanted, registry.size.target_local
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ class OneDevice:
         assert self.devices.assign(name, [], self.now) == 0
         self.remote.started_at[name] = member.started_at = self.now
         for step in () if steps is None else (self.now, self.now + steps):
-            registry.on_progress(name, {"step": step, "commits": step}, 0.0)
+            registry.routes.on_progress(name, {"step": step, "commits": step}, 0.0)
         self.scene.train("w0", self.now)
         self.now += 1
         if not self.host:

@@ -2,7 +2,7 @@
 
 import io
 
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.outputs.display import (
     RunStatusTracker,
     ThroughputMeter,

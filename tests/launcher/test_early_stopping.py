@@ -27,17 +27,17 @@ def test_completion_depends_on_the_last_workers_to_train(host, groups, history, 
     registry = WorkerRegistry(start=2, groups=groups, clock=itertools.count(1).__next__)
     names = {key: registry.add(host).name for key in ("a", "b", "late")}
     for key in "ab":
-        registry.on_progress(names[key], {"commits": 1, "step": 1}, 0.0)
+        registry.routes.on_progress(names[key], {"commits": 1, "step": 1}, 0.0)
     for key, action in (item.split(":") for item in history.split()):
         assert not registry.state.finished
         if action == "step":
-            registry.on_progress(names[key], {"commits": 2, "step": 2}, 0.0)
+            registry.routes.on_progress(names[key], {"commits": 2, "step": 2}, 0.0)
         elif action == "leave":
-            registry.request_leave(names[key])
+            registry.size.request_leave(names[key])
         else:
             registry.record_exit(names[key], int(action))
     for name, is_remote in ((names["late"], bool(host)), (registry.add().name, False)):
-        state = registry.state_for(name)
+        state = registry.routes.state_for(name)
         assert state["leave"] == finished
         # A remote worker may lack the checkpoints, so it waits for the restart of a lost fleet.
         assert state["trained"] == state["fleet_trained"] == (finished or is_remote)
@@ -47,9 +47,9 @@ def test_completion_depends_on_the_last_workers_to_train(host, groups, history, 
 def test_late_workers_wait_for_a_remote_worker_that_is_still_saving():
     registry = WorkerRegistry(start=1, clock=itertools.count(0, 60).__next__)
     remote = registry.add("remote").name
-    registry.on_progress(remote, {"commits": 1}, 0.0)
-    registry.on_bye(remote)
-    assert registry.state_for(registry.add().name)["trained"]
+    registry.routes.on_progress(remote, {"commits": 1}, 0.0)
+    registry.routes.on_bye(remote)
+    assert registry.routes.state_for(registry.add().name)["trained"]
 
 
 @pytest.mark.processes

@@ -25,9 +25,9 @@ def test_heartbeat_timeout_grows_at_once_and_shrinks_later():
         (2, 8, 8),
         (2 + SHRINK_DELAY_SECONDS, 8, 1),
     ):
-        registry.resize(workers)
+        registry.size.resize(workers)
         registry.follow_fleet_size(now)
-        assert registry.state_for("w0")["timeout_scale"] == scale
+        assert registry.routes.state_for("w0")["timeout_scale"] == scale
         assert registry.timing.timeouts.heartbeat_timeout_seconds == 0.3 * scale
 
 
@@ -36,7 +36,9 @@ def test_heartbeat_timeout_grows_at_once_and_shrinks_later():
     [([], {}), (["--timeout=heal=9", "--join-timeout=30"], {"heal": 9, "join": 30})],
 )
 def test_workers_receive_the_timeout_options(run, options, expected):
-    one = run(WORKER + "link.event({'kind': 'note', 'set': link.timeouts})\ntrain()", *options)
+    one = run(
+        WORKER + "link.event({'kind': 'note', 'set': link.state.timeouts})\ntrain()", *options
+    )
     assert one.until_events("note", 1)[0]["set"] == expected
 
 
@@ -45,18 +47,18 @@ def test_joiners_of_a_large_fleet_wait_for_each_other(reason):
     now = 0.0
     registry = WorkerRegistry(start=1, clock=lambda: now)
     registry.timing.timeout_scale = 2
-    assert registry.wait_ready(registry.add().name, 0)
-    registry.on_progress("w0", {"commits": 1}, 0)
-    registry.record_connect(registry.add().name, 1, "")
+    assert registry.barriers.wait_ready(registry.add().name, 0)
+    registry.routes.on_progress("w0", {"commits": 1}, 0)
+    registry.routes.record_connect(registry.add().name, 1, "")
     registry.add()
-    assert not registry.wait_ready("w1", 0)
+    assert not registry.barriers.wait_ready("w1", 0)
     if reason == "arrived":
-        registry.wait_ready("w2", 0)
+        registry.barriers.wait_ready("w2", 0)
     elif reason == "late":
         now = 3 * JOIN_BATCH_SECONDS
     else:
         registry.timing.timeout_scale = 1
-    assert registry.wait_ready("w1", 0)
+    assert registry.barriers.wait_ready("w1", 0)
 
 
 @pytest.mark.parametrize("reason", ["asked", "late", "failure"])
@@ -64,13 +66,13 @@ def test_a_quorum_does_not_split_joiners_that_pass_the_barrier_together(reason):
     now = 0.0
     registry = WorkerRegistry(start=1, clock=lambda: now)
     registry.timing.timeout_scale = 2
-    assert registry.wait_ready(registry.add().name, 0)
-    registry.on_progress("w0", {"commits": 1}, 0)
-    assert registry.wait_ready(registry.add().name, 0)
+    assert registry.barriers.wait_ready(registry.add().name, 0)
+    registry.routes.on_progress("w0", {"commits": 1}, 0)
+    assert registry.barriers.wait_ready(registry.add().name, 0)
     entry = {"active": "token"}
     assert registry.quorums.on_quorum("group-0", "w0", ["w0"], entry, 0) == b"{}"
     if reason == "asked":
-        registry.on_announce("w1", 1)
+        registry.routes.on_announce("w1", 1)
     elif reason == "late":
         now = 10.0
     else:

@@ -32,7 +32,7 @@ def groups_of(registry):
 
 def train(registry, *names):
     for name in names:
-        registry.on_progress(name, {"commits": 3}, 0.0)
+        registry.routes.on_progress(name, {"commits": 3}, 0.0)
 
 
 def test_machine_is_never_in_two_groups():
@@ -60,17 +60,17 @@ def test_start_waits_for_all_groups_until_the_timeout():
     clock = Clock()
     registry = WorkerRegistry(start=2, groups=2, by_machine=True, gather_seconds=60.0, clock=clock)
     assert [registry.add().group, registry.add().group] == [0, 0]
-    assert not registry.wait_ready("w0", 0.0)
-    assert not registry.wait_ready("w1", 0.0)
+    assert not registry.barriers.wait_ready("w0", 0.0)
+    assert not registry.barriers.wait_ready("w1", 0.0)
     registry.admit(2, "far")
-    assert registry.wait_ready("w0", 0.0)
-    assert not registry.wait_ready("x2", 0.0)  # x3 must start with it
-    assert registry.wait_ready("x3", 0.0)
+    assert registry.barriers.wait_ready("w0", 0.0)
+    assert not registry.barriers.wait_ready("x2", 0.0)  # x3 must start with it
+    assert registry.barriers.wait_ready("x3", 0.0)
     alone = WorkerRegistry(start=1, groups=2, by_machine=True, gather_seconds=60.0, clock=clock)
     alone.add()
-    assert not alone.wait_ready("w0", 0.0)
+    assert not alone.barriers.wait_ready("w0", 0.0)
     clock.now = 61.0
-    assert alone.wait_ready("w0", 0.0)
+    assert alone.barriers.wait_ready("w0", 0.0)
 
 
 def test_late_machine_gets_its_own_barrier():
@@ -78,19 +78,19 @@ def test_late_machine_gets_its_own_barrier():
     registry = WorkerRegistry(start=1, groups=2, by_machine=True, gather_seconds=60.0, clock=clock)
     registry.add()
     clock.now = 100.0
-    assert registry.wait_ready("w0", 0.0)
+    assert registry.barriers.wait_ready("w0", 0.0)
     train(registry, "w0")
     registry.admit(2, "far")
-    assert not registry.wait_ready("x1", 0.0)
-    assert registry.wait_ready("x2", 0.0)
+    assert not registry.barriers.wait_ready("x1", 0.0)
+    assert registry.barriers.wait_ready("x2", 0.0)
     train(registry, "x1", "x2")
     registry.record_exit("x1", -9)
     registry.record_exit("x2", -9)
     assert registry.pop_emptied_groups() == [1]
-    assert registry.wait_ready("w0", 0.0)
+    assert registry.barriers.wait_ready("w0", 0.0)
     registry.record_exit("w0", -9)
     assert registry.add().group == 0
-    assert registry.wait_ready("w3", 0.0)
+    assert registry.barriers.wait_ready("w3", 0.0)
 
 
 def test_groups_may_outnumber_local_workers(tmp_path):

@@ -53,7 +53,7 @@ class GroupScenario:
         self.exits = ExitHandler(settings, self.registry, self.out, self.end, workers)
 
     def train(self, name, commits=20):
-        self.registry.on_progress(name, {"commits": commits}, 0.0)
+        self.registry.routes.on_progress(name, {"commits": commits}, 0.0)
 
     def diverge(self, *names):
         for name in names:
@@ -155,7 +155,7 @@ def test_shards_that_resume_a_finished_run_are_not_dismissed():
     members = [registry.add() for _ in range(3)]
     registry.finish("w0", ["w0", "w1"])
     for member in members:
-        registry.on_progress(member.name, {"phase": "user"}, 0.0)
+        registry.routes.on_progress(member.name, {"phase": "user"}, 0.0)
     assert [member.is_training for member in members] == [True, True, False]
 
 
@@ -178,12 +178,12 @@ def test_the_supervisor_carries_out_a_decision(tmp_path, code, target, exit_code
     scene = GroupScenario(tmp_path, groups=None)
     scene.registry.stop = lambda: None  # which would also change the target
     scene.exit("w1", code)
-    assert (scene.registry.target_local, scene.end.exit_code) == (target, exit_code)
+    assert (scene.registry.size.target_local, scene.end.exit_code) == (target, exit_code)
 
 
 def test_a_worker_that_was_asked_to_leave_stops_nothing(tmp_path):
     scene = GroupScenario(tmp_path, groups=None)
-    scene.registry.request_leave("w1")
+    scene.registry.size.request_leave("w1")
     scene.exit("w1", RESUMABLE)
     assert (scene.out.rows, scene.end.exit_code) == ([("worker_exited", "w1")], None)
 

@@ -11,7 +11,8 @@ from shoal.cli import main
 from shoal.distributed.control.client import ControlClient, versions
 from shoal.distributed.control.supervisor_client import HttpSupervisorClient
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, group_sizes
+from shoal.launcher.membership.records import WorkerRecord, group_sizes
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.outputs.display import RunStatusTracker, progress_line
 from shoal.launcher.outputs.summary import build_summary
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
@@ -30,7 +31,7 @@ def fleet(start=4, groups=2, **more):
 
 
 def train(registry, member):
-    registry.on_progress(member.name, {"commits": 3}, 0.0)
+    registry.routes.on_progress(member.name, {"commits": 3}, 0.0)
     return member
 
 
@@ -43,7 +44,7 @@ def test_new_workers_go_to_the_smallest_group():
     assert groups_of(registry) == {"w0": 0, "w1": 1, "w2": 0, "w3": 1}
     registry.record_exit("w1", -9)
     assert registry.add().group == 1
-    registry.request_leave("w0")
+    registry.size.request_leave("w0")
     assert registry.add().group == 0
     assert [m.group for m in registry.admit(3, "far")] == [0, 1, 0]
 
@@ -53,8 +54,8 @@ def test_run_without_groups():
     member = registry.add()
     assert member.group is None
     assert member.group_field == {}
-    assert registry.rebalance() is None
-    news = registry.state_for("w0")
+    assert registry.size.rebalance() is None
+    news = registry.routes.state_for("w0")
     assert (news["group"], news["group_sizes"]) == (0, [1])
     registry.record_exit("w0", -9)
     assert registry.pop_emptied_groups() == []
@@ -64,18 +65,18 @@ def test_each_group_has_its_own_barrier():
     registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
         registry.add()
-    assert not registry.wait_ready("w0", 0.0)
-    assert not registry.wait_ready("w1", 0.0)
-    assert registry.wait_ready("w2", 0.0)  # with w0
-    assert not registry.wait_ready("w1", 0.0)
-    registry.request_leave("w3")
-    assert registry.wait_ready("w1", 0.0)  # that group expects no other worker
+    assert not registry.barriers.wait_ready("w0", 0.0)
+    assert not registry.barriers.wait_ready("w1", 0.0)
+    assert registry.barriers.wait_ready("w2", 0.0)  # with w0
+    assert not registry.barriers.wait_ready("w1", 0.0)
+    registry.size.request_leave("w3")
+    assert registry.barriers.wait_ready("w1", 0.0)  # that group expects no other worker
 
 
 def test_lost_group_resets_only_its_own_barrier():
     registry = fleet()
     for name in ("w0", "w1", "w2", "w3"):
-        registry.wait_ready(name, 0.0)
+        registry.barriers.wait_ready(name, 0.0)
     registry.record_exit("w1", -9)
     assert registry.pop_emptied_groups() == []
     registry.record_exit("w3", -9)
@@ -83,9 +84,9 @@ def test_lost_group_resets_only_its_own_barrier():
     assert registry.pop_emptied_groups() == []  # reported only once
     assert not registry.pop_fleet_lost()
     assert [registry.add().group, registry.add().group] == [1, 1]
-    assert not registry.wait_ready("w4", 0.0)
-    assert registry.wait_ready("w5", 0.0)
-    assert registry.wait_ready("w0", 0.0)  # never closed
+    assert not registry.barriers.wait_ready("w4", 0.0)
+    assert registry.barriers.wait_ready("w5", 0.0)
+    assert registry.barriers.wait_ready("w0", 0.0)  # never closed
     registry.record_exit("w0", -9)
     registry.record_exit("w2", -9)
     assert registry.pop_emptied_groups() == [0]
@@ -96,9 +97,9 @@ def test_join_requests_and_trained_are_per_group():
     registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
         registry.add()
-    registry.on_announce("w0", 2)
+    registry.routes.on_announce("w0", 2)
     train(registry, registry.get("w1"))
-    heard = {name: registry.state_for(name) for name in ("w0", "w1", "w2", "w3")}
+    heard = {name: registry.routes.state_for(name) for name in ("w0", "w1", "w2", "w3")}
     assert [heard[name]["joins"] for name in heard] == [0, 0, 2, 0]
     assert [heard[name]["trained"] for name in heard] == [False, False, False, True]
     assert [heard[name]["fleet_trained"] for name in heard] == [True, False, True, True]
@@ -108,34 +109,34 @@ def test_join_requests_and_trained_are_per_group():
 
 def test_shrinking_keeps_the_groups_even():
     registry = fleet(5)
-    assert registry.sizes() == [3, 2]
-    assert registry.resize(3) == (5, 3)
-    assert registry.sizes() == [2, 1]
+    assert registry.table.sizes() == [3, 2]
+    assert registry.size.resize(3) == (5, 3)
+    assert registry.table.sizes() == [2, 1]
     assert [m.name for m in registry.members() if m.leave_requested_at is not None] == ["w3", "w4"]
     registry.admit(2, "far")
-    assert registry.sizes() == [3, 2]
-    registry.resize(4)  # of this machine, if the group has any
+    assert registry.table.sizes() == [3, 2]
+    registry.size.resize(4)  # of this machine, if the group has any
     assert sorted(groups_of(registry)) == ["w0", "w1", "w2", "w3", "w4", "x5", "x6"]
     assert [m.name for m in registry.active()] == ["w0", "w1", "x5", "x6"]
 
 
 def test_rebalancing_waits_for_a_stable_fleet():
     registry = fleet()
-    assert registry.rebalance() is None
+    assert registry.size.rebalance() is None
     registry.record_exit("w1", -9)
-    assert registry.rebalance() is None  # its replacement has not started yet
-    registry.grow(-1)
-    assert registry.rebalance() is None  # 2 and 1
+    assert registry.size.rebalance() is None  # its replacement has not started yet
+    registry.size.grow(-1)
+    assert registry.size.rebalance() is None  # 2 and 1
     registry.record_exit("w3", -9)
-    registry.grow(-1)
-    member, large, small = registry.rebalance()
+    registry.size.grow(-1)
+    member, large, small = registry.size.rebalance()
     assert (member.name, large, small) == ("w2", 0, 1)
-    assert registry.rebalance() is None  # w2 is still there
-    assert registry.target_local == 2
+    assert registry.size.rebalance() is None  # w2 is still there
+    assert registry.size.target_local == 2
     assert registry.add().group == 1
     registry.record_exit("w2", 0)
-    assert registry.rebalance() is None
-    assert registry.sizes() == [1, 1]
+    assert registry.size.rebalance() is None
+    assert registry.table.sizes() == [1, 1]
 
 
 def test_rebalancing_prefers_local_workers():
@@ -144,16 +145,16 @@ def test_rebalancing_prefers_local_workers():
     assert groups_of(registry) == {"w0": 0, "w1": 1, "x2": 0, "x3": 1}
     registry.record_exit("w1", -9)
     registry.record_exit("x3", -9)
-    registry.grow(-1)
-    assert registry.rebalance()[0].name == "w0"
+    registry.size.grow(-1)
+    assert registry.size.rebalance()[0].name == "w0"
     remote = WorkerRegistry(start=0, groups=2)
     remote.admit(4, "far")
     for name in ("x0", "x2"):
         remote.record_exit(name, -9)
-    member, large, small = remote.rebalance()
+    member, large, small = remote.size.rebalance()
     assert (member.name, large, small) == ("x3", 1, 0)
-    remote.finished = True
-    assert remote.rebalance() is None
+    remote.finish()
+    assert remote.size.rebalance() is None
 
 
 def test_sizes_count_active_workers():
@@ -189,7 +190,7 @@ def test_clients_know_their_group_and_quorum():
         assert links[0].joins() == 0
         reply = client.call("join", {"workers": 2, "host": "far", "versions": versions()})
         assert (reply["names"], reply["groups"]) == (["x2", "x3"], [0, 1])
-        until(lambda: links[0].group_sizes == (2, 2), "the joiners")
+        until(lambda: links[0].state.group_sizes == (2, 2), "the joiners")
         registry.get("x2").rebalancing = True
         assert client.call("exited", {"name": "x2", "code": 0})["rejoin"]
         assert not client.call("exited", {"name": "x3", "code": 0})["rejoin"]

@@ -17,7 +17,9 @@ from shoal._support.journal import read
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.agent import MetricsForwarder
-from shoal.launcher.membership.registry import KEPT_EXITS, RowInbox, WorkerRegistry
+from shoal.launcher.membership.inbox import RowInbox
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.table import KEPT_EXITS
 from shoal.launcher.outputs import console, metrics
 from shoal.launcher.outputs.summary import build_summary, check_goal
 from shoal.report.run import load_run
@@ -236,12 +238,12 @@ def test_the_supervisor_forgets_old_exits_but_not_their_join_requests():
     survivor = registry.add().name
     for commits in range(1, 2 * KEPT_EXITS + 1):
         name = registry.add().name
-        registry.on_announce(name, 1)
+        registry.routes.on_announce(name, 1)
         for each in (survivor, name):
-            registry.on_progress(each, {"commits": commits}, 0.0)
+            registry.routes.on_progress(each, {"commits": commits}, 0.0)
         registry.record_exit(name, -9)
     assert len(registry.members()) == KEPT_EXITS + 3
-    assert registry.state_for(survivor)["joins"] == 2 * KEPT_EXITS
+    assert registry.routes.state_for(survivor)["joins"] == 2 * KEPT_EXITS
 
 
 def test_a_failed_step_is_freed_without_a_collection():

@@ -131,8 +131,10 @@ def test_finish_dismisses_local_and_remote_workers(run, tmp_path):
 def test_remote_workers_wait_for_the_machine_with_the_checkpoints(local_leaves):
     registry = WorkerRegistry(start=1, gather_seconds=0.0)
     local, (remote,) = registry.add(), registry.admit(1, "far")
-    assert not registry.wait_ready(remote.name, 0)
+    assert not registry.barriers.wait_ready(remote.name, 0)
     assert (
-        registry.request_leave(local.name) if local_leaves else registry.wait_ready(local.name, 0)
+        registry.size.request_leave(local.name)
+        if local_leaves
+        else registry.barriers.wait_ready(local.name, 0)
     )
-    assert registry.wait_ready(remote.name, 0)
+    assert registry.barriers.wait_ready(remote.name, 0)

@@ -33,7 +33,7 @@ def test_only_remote_workers_need_heartbeats():
     registry.admit(2, "other")
     now += 1.0
     assert registry.live_workers() == {"w0"}
-    registry.on_heartbeat({"x1": True, "x2": False})
+    registry.routes.on_heartbeat({"x1": True, "x2": False})
     now += 0.2
     assert registry.live_workers() == {"w0", "x1"}
     registry.record_exit("w0", 1)
@@ -55,7 +55,7 @@ def test_a_quorum_waits_for_a_silent_worker_until_it_is_known_to_be_gone(end):
     assert asking.call("quorum", body | {"seconds": 0.01}) == {}
     ends = {
         "exit": lambda: registry.record_exit("w1", 1),
-        "stop": lambda: registry.on_heartbeat({"w1": False}),
+        "stop": lambda: registry.routes.on_heartbeat({"w1": False}),
         "disconnect": busy.close,
     }
     reply = asking.call("quorum", body | {"seconds": 60}, on_sent=ends[end])

@@ -21,15 +21,15 @@ class Run:
 
     def train(self, member):
         self.routes.on_setup_position(member.name)
-        self.registry.record_connect(member.name, 1, member.host)
+        self.registry.routes.record_connect(member.name, 1, member.host)
         for step in (1, 20):
             row = {"step": step, "commits": step, "needs_rank_zero": self.needs_rank_zero}
-            self.registry.on_progress(member.name, row, 0.0)
+            self.registry.routes.on_progress(member.name, row, 0.0)
         self.keeper.update(0)
 
     def lose(self, name, code=-9, *, is_replaced=False):
         member = self.registry.record_exit(name, code)
-        self.registry.grow(0 if is_replaced or member.host else -1)
+        self.registry.size.grow(0 if is_replaced or member.host else -1)
         self.keeper.update(0)
 
     @property
@@ -38,7 +38,7 @@ class Run:
 
     @property
     def waits(self):
-        return self.registry.state_for("")["awaits_rank_zero"]
+        return self.registry.routes.state_for("")["awaits_rank_zero"]
 
 
 def test_a_shrink_keeps_rank_zero_although_it_is_the_newest():
@@ -46,7 +46,7 @@ def test_a_shrink_keeps_rank_zero_although_it_is_the_newest():
     run.lose("w0", is_replaced=True)
     assert run.waits and not run.leaving
     run.train(run.registry.add())
-    run.registry.resize(1)
+    run.registry.size.resize(1)
     assert run.leaving == ["w1", "w2"]
 
 
@@ -55,12 +55,12 @@ def test_one_survivor_restarts_if_the_script_needs_it(needs_rank_zero):
     run = Run(needs_rank_zero=needs_rank_zero)
     run.lose("w0")
     run.keeper.update(1)
-    assert run.leaving == ["w2"] * needs_rank_zero and run.registry.target_local == 2
+    assert run.leaving == ["w2"] * needs_rank_zero and run.registry.size.target_local == 2
 
 
 def test_no_survivor_restarts_while_the_run_waits_for_its_minimum():
     run = Run()
-    run.registry.raise_minimum(3)
+    run.registry.size.raise_minimum(3)
     run.lose("w0")
     run.keeper.update(99)
     assert run.waits and not run.leaving

@@ -171,7 +171,7 @@ def test_an_undeclared_script_is_never_restarted(start):
     run.end(-9)
     assert run.stop[0] == 1 and run.sizes == [2]
     run = start(**UNDECLARED)
-    run.registry.request_leave("w1")
+    run.registry.size.request_leave("w1")
     run.settle()
     assert run.stop[0] == 75 and "A worker has left" in run.stop[1] and run.sizes == [2]
 
@@ -466,7 +466,7 @@ def test_an_attempt_waits_for_this_machines_workers(start):
     run.modes.absent_machines = 1
     run.end(-9)
     run.modes.absent_machines = 0
-    run.registry.grow(1)
+    run.registry.size.grow(1)
     run.restarts.begin_if_ready(run.now)
     assert not run.modes.attempt.is_open
 

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.membership.restart_policy import (
     DeviceHistory,
     RepeatedErrorDetector,

@@ -558,7 +558,7 @@ def test_a_request_that_is_taken_back_leaves_nothing_for_a_return_to_undo(start)
     run.resize(2)
     run.routes.on_resize(6)
     run.resize(2)
-    assert run.hosts == [""] * 2 and run.registry.target_local == 2
+    assert run.hosts == [""] * 2 and run.registry.size.target_local == 2
     run.resize(3, now=True)
     run.end(1)
     assert run.sizes == [2, 3, 2] and run.hosts == [""] * 2
@@ -654,7 +654,7 @@ def test_a_failure_after_a_save_without_a_step_still_returns(start):
 
 def test_a_run_that_cannot_restart_plans_no_other_size(start):
     run = start(1, resume_arguments=None, resume_pattern=None)
-    run.registry.grow(1)
+    run.registry.size.grow(1)
     run.settle()
     assert run.sizes == [1] and run.stop is None
 

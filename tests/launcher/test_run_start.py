@@ -87,9 +87,9 @@ def test_an_adapted_run_keeps_its_first_size_under_any_policy():
 def test_the_first_step_is_that_of_the_current_fleet():
     events = launch_first(describe())
     _, registry = resume(events)
-    assert registry.state_for("w3")["first_step"] == FIRST_STEP | {"seed": 7}
+    assert registry.routes.state_for("w3")["first_step"] == FIRST_STEP | {"seed": 7}
     registry.start_next_fleet()
-    assert registry.state_for("w3")["first_step"] is None
+    assert registry.routes.state_for("w3")["first_step"] is None
     assert resume([*events, {"kind": "next_fleet"}])[1].state.first_step is None
 
 

@@ -24,7 +24,8 @@ from shoal.distributed.control.supervisor_client import HttpSupervisorClient, co
 from shoal.distributed.transfer.sockets import socket_bytes_or_zero
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher.agent import MetricsForwarder
-from shoal.launcher.membership.registry import REMOTE_SILENCE_SECONDS, WorkerRegistry
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.table import REMOTE_SILENCE_SECONDS
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 from tests.launcher.supervised import until
 
@@ -93,7 +94,7 @@ def test_client_properties(serve):
     worker = serve(minimum=2, patience_seconds=7.0).worker()
     assert (worker.name, worker.token, worker.advertise) == ("w0", TOKEN, "10.0.0.7")
     assert worker.quorum == "group-0"
-    assert (worker.min_workers, worker.patience_seconds) == (2, 7.0)
+    assert (worker.state.min_workers, worker.state.patience_seconds) == (2, 7.0)
     assert (worker.joins(), worker.trained(), worker.leave_requested()) == (0, False, False)
 
 
@@ -114,7 +115,7 @@ def test_barrier_opens_when_full_and_stays_open(serve):
 def test_barrier_times_out(serve):
     served = serve(start=3, gather_seconds=0.3)
     served.worker().ready()
-    assert served.registry.wait_ready("w0", 0.0)
+    assert served.registry.barriers.wait_ready("w0", 0.0)
 
 
 def test_stop_releases_the_barrier_with_an_error(serve):
@@ -136,43 +137,43 @@ def test_dismissed_worker_neither_passes_nor_blocks_the_barrier(serve):
     when_at_barrier(served.registry, "w1", lambda: served.call("leave", name="w1"))
     with pytest.raises(ResumableStop):
         second.ready()
-    assert served.registry.is_unneeded("w1")
+    assert served.registry.table.is_unneeded("w1")
     assert not entered.is_set()
-    assert served.registry.resize(1) == (2, 1)  # w2 has not reached the barrier
+    assert served.registry.size.resize(1) == (2, 1)  # w2 has not reached the barrier
     waiting.join(10)
     assert entered.is_set()
     with pytest.raises(ResumableStop):
         third.ready()  # though it is open
     served.registry.stop()
-    assert not served.registry.is_unneeded("w1")  # the run can be resumed with it
+    assert not served.registry.table.is_unneeded("w1")  # the run can be resumed with it
 
 
 def test_trained_worker_is_not_dismissed():
     registry = WorkerRegistry(start=2)
     for name in ("w0", "w1"):
         registry.add()
-        registry.on_progress(name, {"commits": 3}, 0.0)
-    registry.request_leave("w1")
-    assert not registry.is_unneeded("w1")
+        registry.routes.on_progress(name, {"commits": 3}, 0.0)
+    registry.size.request_leave("w1")
+    assert not registry.table.is_unneeded("w1")
 
 
 def test_fleet_loss_resets_the_barrier():
     registry = WorkerRegistry(start=2)
     for name in ("w0", "w1"):
         registry.add()
-        registry.on_progress(name, {"commits": 3}, 0.0)
-        is_open = registry.wait_ready(name, 0.0)
+        registry.routes.on_progress(name, {"commits": 3}, 0.0)
+        is_open = registry.barriers.wait_ready(name, 0.0)
     assert is_open
     registry.record_exit("w0", -9)
     assert not registry.pop_fleet_lost()
     registry.add()
-    assert registry.wait_ready("w2", 0.0)  # a replacement joins the one that is left
+    assert registry.barriers.wait_ready("w2", 0.0)  # a replacement joins the one that is left
     registry.record_exit("w1", -9)
     assert registry.pop_fleet_lost()
     assert not registry.pop_fleet_lost()  # reported only once
     registry.add()
-    assert not registry.wait_ready("w2", 0.0)  # w2 alone does not begin
-    assert registry.wait_ready("w3", 0.0)
+    assert not registry.barriers.wait_ready("w2", 0.0)  # w2 alone does not begin
+    assert registry.barriers.wait_ready("w3", 0.0)
 
 
 def test_own_join_requests_are_not_counted(serve):
@@ -205,10 +206,10 @@ def test_silent_remote_worker_is_presumed_dead():
     (far,) = registry.admit(1, "far")
     registry.add()
     assert far.name == "x0"
-    registry.on_progress(far.name, {"commits": 1}, 0.0)
-    assert registry.state_for("w1")["trained"]
+    registry.routes.on_progress(far.name, {"commits": 1}, 0.0)
+    assert registry.routes.state_for("w1")["trained"]
     now[0] = REMOTE_SILENCE_SECONDS + 0.1
-    assert not registry.state_for("w1")["trained"]
+    assert not registry.routes.state_for("w1")["trained"]
 
 
 def test_events_arrive_once_and_in_order_despite_retries(serve, monkeypatch):
@@ -253,7 +254,7 @@ def test_report_at_a_trigger_is_sent_immediately(serve, monkeypatch):
     monkeypatch.setattr(client_module, "HEARTBEAT_SECONDS", 3600.0)
     served = serve()
     worker = served.worker()
-    served.registry.set_report_triggers(40, None)
+    served.registry.routes.set_report_triggers(40, None)
     until(lambda: worker._state.mark_step == 40, "the news of the mark")
     worker.report({"step": 39})
     worker.report({"step": 40})
@@ -287,7 +288,7 @@ def test_leaves_reach_the_worker_and_shrink_the_fleet(serve):
     served.call("leave", name="w1")
     until(second.leave_requested, "the request")
     assert not first.leave_requested()
-    assert served.registry.target_local == 1
+    assert served.registry.size.target_local == 1
     with pytest.raises(RequestRejected, match="No worker named"):
         served.call("leave", name="w1")
 
@@ -322,16 +323,16 @@ def test_resize_counts_workers_of_all_machines(active, far, ask, left, wanted):
         registry.add()
     if far:
         registry.admit(far, "far")
-    assert registry.resize(ask) == (active + far, ask)
+    assert registry.size.resize(ask) == (active + far, ask)
     assert [m.name for m in registry.members() if m.leave_requested_at is not None] == left
-    assert registry.target_local == wanted
+    assert registry.size.target_local == wanted
 
 
 def test_resize_cancels_pending_starts_first():
     registry = WorkerRegistry(start=3)
     registry.add()  # two restarts are still in back-off
-    assert registry.resize(2) == (3, 2)
-    assert registry.target_local == 2
+    assert registry.size.resize(2) == (3, 2)
+    assert registry.size.target_local == 2
     assert registry.active()[0].leave_requested_at is None
 
 
@@ -339,7 +340,7 @@ def test_finished_run_rejects_resize_and_join():
     registry = WorkerRegistry(start=1)
     registry.finish()
     with pytest.raises(UsageError, match="the run is ending"):
-        registry.resize(2)
+        registry.size.resize(2)
     with pytest.raises(UsageError, match="the run is ending"):
         registry.admit(1, "far")
 

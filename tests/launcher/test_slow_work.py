@@ -5,6 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.launcher.agent import NodeAgent
 from shoal.launcher.config import LaunchConfig
@@ -49,10 +50,10 @@ def test_a_drain_follows_progress_unless_its_time_is_given(
     if is_stop:
         keeper.stop()
     else:
-        keeper.registry.request_leave("w0")
+        keeper.registry.size.request_leave("w0")
     while not keeper.workers.kill.called and clock.now < 1000:
         row = {"progress": min(clock.now, writes_until), "compute_seconds": step_seconds}
-        keeper.registry.on_progress("w0", row, 0.0)
+        keeper.registry.routes.on_progress("w0", row, 0.0)
         clock.now += 1
         keeper._kill_overdue(clock.now)
     assert clock.now in (expected, expected + 1)
@@ -61,7 +62,7 @@ def test_a_drain_follows_progress_unless_its_time_is_given(
 def test_a_second_interrupt_ends_a_drain_that_makes_progress(keep):
     keeper = keep()
     keeper.stop()
-    keeper.registry.on_progress("w0", {"progress": 1}, 0.0)
+    keeper.registry.routes.on_progress("w0", {"progress": 1}, 0.0)
     keeper.shutdown.interrupt()
     keeper._kill_overdue(0.0)
     assert keeper.workers.kill.call_count == 2
@@ -99,16 +100,17 @@ def test_a_checkpoint_that_outlasts_the_drain_is_reported_once(keep):
 def test_workers_start_together_after_a_long_setup(keep, clock, minimum):
     registry = keep(minimum=minimum).registry
     clock.now = 1000
-    assert not registry.wait_ready("w0", 0.0)
+    assert not registry.barriers.wait_ready("w0", 0.0)
     clock.now += 121
-    assert registry.wait_ready("w0", 0.0) == (minimum == 1)
-    assert registry.wait_ready("w1", 0.0)
+    assert registry.barriers.wait_ready("w0", 0.0) == (minimum == 1)
+    assert registry.barriers.wait_ready("w1", 0.0)
 
 
 @pytest.mark.parametrize(("setup_seconds", "expected"), [(30, 300), (1000, 2300)])
 def test_survivors_wait_for_the_setup_of_a_replacement(keep, clock, setup_seconds, expected):
     registry = keep().registry
     clock.now = setup_seconds
-    registry.wait_ready("w0", 0.0)
-    link = SimpleNamespace(**registry.state_for("w0"))
-    assert ElasticTimeouts(patience_seconds=300).for_fleet(link).patience_seconds == expected
+    registry.barriers.wait_ready("w0", 0.0)
+    state = SupervisorState.from_reply(registry.routes.state_for("w0"))
+    timing = ElasticTimeouts(patience_seconds=300).for_fleet(1, state.replacement_seconds)
+    assert timing.patience_seconds == expected

@@ -3,7 +3,8 @@
 import pytest
 
 from shoal.launcher.membership.quorums import PeerRequest
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.records import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.watchdog import HangWatchdog
 
 
@@ -56,7 +57,7 @@ def test_silence_after_a_takeover_counts_from_the_agents_first_poll():
     found_at = {}
     for now in range(15):
         if now >= 7:
-            registry.remote_orders(["remote"])
+            registry.routes.remote_orders(["remote"])
         for hang in phases(watchdog, registry.alive(), now):
             found_at.setdefault(hang, now)
     assert found_at == {("local", "silent"): 5, ("remote", "silent"): 12}
@@ -174,10 +175,10 @@ def test_output_counts_as_progress_only_outside_ordinary_steps(phase, sign, kill
     now = 0
     registry = WorkerRegistry(start=1, clock=lambda: now)
     worker, watchdog = registry.add(), HangWatchdog(10.0)
-    registry.on_progress("w0", {"phase": "compute", "step": 0}, 0.0)
+    registry.routes.on_progress("w0", {"phase": "compute", "step": 0}, 0.0)
     while not phases(watchdog, [worker], now) and now < 1000:
         now += 1
-        registry.on_progress("w0", {"phase": phase, "step": 1, sign: min(now, 500)}, now - 1)
+        registry.routes.on_progress("w0", {"phase": phase, "step": 1, sign: min(now, 500)}, now - 1)
     assert now == killed_at
 
 
@@ -235,9 +236,9 @@ def test_a_limit_counts_from_the_last_progress(phase, limit):
     registry = WorkerRegistry(start=1, clock=lambda: now)
     worker = registry.add()
     watchdog = HangWatchdog(10.0)
-    registry.on_progress(worker.name, {"phase": "compute", "step": 4}, 0.0)
+    registry.routes.on_progress(worker.name, {"phase": "compute", "step": 4}, 0.0)
     assert phases(watchdog, [worker], now) == []
     for now in range(600):  # It copies 84 GB at 200 MB/s, and then hangs.
         row = {"phase": phase, "step": 5, "progress": min(now, 420)}
-        registry.on_progress(worker.name, row, age_seconds=now)
+        registry.routes.on_progress(worker.name, row, age_seconds=now)
         assert bool(phases(watchdog, [worker], now)) == (now > 420 + limit)

@@ -1,9 +1,12 @@
 """Worlds that were written against the method names of 0.2.0 still take part in training."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
 import shoal
+from shoal.distributed.custom_world import complete_world, name_world
 from shoal.distributed.single import SingleWorld
 from shoal.sync import LocalSGD
 
@@ -37,6 +40,33 @@ def make_unrelated(calls):
     return Unrelated()
 
 
+def make_minimal(calls):
+    """A world with only the members that 0.1.0 had, which takes no new attributes."""
+    inner = make_subclass(calls)
+    released = {"flag_slots", "attach", "start_step", "all_reduce", "write_flags", "request_leave"}
+    released |= {"left", "survivors", "take_changes", "report", "event", "close"}
+
+    class Minimal:
+        __slots__ = ()
+        link = "its own"
+
+        def __getattr__(self, name):
+            if name not in released:
+                raise AttributeError(name)
+            return getattr(inner, name)
+
+        def settle(self, flags):
+            inner.settle(flags)
+
+        def meet(self, note, *, shrink_only=False):
+            return inner.meet(note, shrink_only=shrink_only)
+
+        def adjourn(self):
+            inner.adjourn()
+
+    return Minimal()
+
+
 def train(world, sync):
     torch.manual_seed(0)
     model = torch.nn.Linear(2, 1)
@@ -48,7 +78,7 @@ def train(world, sync):
     return model.weight.tolist()
 
 
-@pytest.mark.parametrize("make", [make_subclass, make_unrelated])
+@pytest.mark.parametrize("make", [make_subclass, make_unrelated, make_minimal])
 @pytest.mark.parametrize(
     ("sync", "expected"), [(None, {"settle"}), (LocalSGD(sync_every=2), {"meet", "adjourn"})]
 )
@@ -56,3 +86,11 @@ def test_methods_with_released_names_are_called(make, sync, expected):
     calls = set()
     assert train(make(calls), sync) == train(SingleWorld(), sync)
     assert expected <= calls
+
+
+def test_a_member_that_a_world_gains_later_replaces_the_default():
+    given = SimpleNamespace()
+    world = complete_world(given)
+    assert world.rank_store is None and name_world(world) == "SimpleNamespace"
+    given.rank_store = "a store"
+    assert world.rank_store == "a store"

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from shoal._support.thinning import thin_steps
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.outputs.display import RunStatusTracker
 from shoal.launcher.outputs.summary import build_summary
 from shoal.report.figures import compute_throughput

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from shoal._support.locks import acquire_lock, try_lock
 from shoal.errors import UsageError
 
 NON_FINITE_KEY = "_nonfinite"
@@ -220,10 +221,9 @@ def has_writer(path: Path) -> bool:
     """Return whether a :class:`Journal` is known to have this file open."""
     try:
         with path.open("rb") as file:
-            _lock(file.fileno(), exclusive=True)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+            return not try_lock(file)
+    except OSError:  # The file is gone, or the mount has no locks.
+        return False
 
 
 def _open_for_writing(path: Path) -> int:
@@ -231,23 +231,12 @@ def _open_for_writing(path: Path) -> int:
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | getattr(os, "O_CLOEXEC", 0)
     while True:
         fd = os.open(path, flags, 0o644)
-        with contextlib.suppress(OSError):
-            _lock(fd, exclusive=False)
+        acquire_lock(fd, shared=True)
         # Compaction may have removed the file while this call waited for the lock.
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(fd), os.stat(path)):
                 return fd
         os.close(fd)
-
-
-def _lock(fd: int, *, exclusive: bool) -> None:
-    try:
-        import fcntl
-    except ImportError:  # Windows
-        if exclusive:
-            raise OSError("File locks are not supported on this platform.") from None
-        return
-    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB if exclusive else fcntl.LOCK_SH)
 
 
 def _complete_lines_end(fd: int) -> int:

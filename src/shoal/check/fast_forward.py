@@ -104,7 +104,7 @@ class FastForward:
         self._has_skipped = False
         self._first_step = session.progress.step
         self._trained_since = session.progress.step
-        self._updates_at_start = self._count_updates()
+        self._updates_at_start = self._session.executor.update_count
 
     def skip_steps(self) -> int:
         """Call this before each step. Return the number of steps that it has skipped."""
@@ -116,7 +116,9 @@ class FastForward:
             return 0
         self._observe_schedulers()
         trained = progress.step - self._trained_since
-        knows_pace = self._has_skipped or self._count_updates() >= self._updates_at_start + 2
+        knows_pace = (
+            self._has_skipped or self._session.executor.update_count >= self._updates_at_start + 2
+        )
         if trained < (TRAINED_STEPS if knows_pace else _MAX_STEPS_FOR_PACE):
             return 0
         steps = count_steps_left(session, self._workers).skippable_steps
@@ -152,9 +154,6 @@ class FastForward:
         progress.completed_epochs += epochs
         self._follow_skip(steps, epochs * samples, times=epochs)
         return epochs * steps
-
-    def _count_updates(self) -> int:
-        return self._session.progress.step - self._session.executor.count_steps_without_update()
 
     def _observe_schedulers(self) -> None:
         rates = self._session.executor.rates

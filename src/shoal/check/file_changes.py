@@ -8,13 +8,11 @@ that dies in between has changed nothing. Workers share the directory and take t
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import math
 import os
 import re
-import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -22,7 +20,9 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from shoal._support.file_events import Action, Change, add_listener, list_caches
+from shoal._support.file_versions import KeptVersion, list_tree
 from shoal._support.import_watch import after_import
+from shoal._support.locks import holding_lock
 from shoal._support.patches import Patch
 
 _DATABASE_LOG = re.compile("-(journal|wal|shm)$")
@@ -93,14 +93,12 @@ class FileChangeRecorder:
         if source is None:
             self._keep(target, is_write=action not in (Action.CREATE, Action.REMOVE))
         elif action is Action.RENAME:
-            is_tree = source.is_dir() and not source.is_symlink()
-            for path in (source, *(source.rglob("*") if is_tree else ())):
+            for path in list_tree(source):
                 self._keep(path)
                 self._keep(target / path.relative_to(source), is_write=not path.is_dir())
         else:
-            self._keep(
-                Path(os.path.realpath(source))
-            )  # A write through a hard link changes it too.
+            # A write through the new hard link changes its source too.
+            self._keep(Path(os.path.realpath(source)))
             self._keep(target)
 
     def _keep_database(self, name: str) -> None:
@@ -110,8 +108,10 @@ class FileChangeRecorder:
             if "mode=ro" in uri.query.split("&"):
                 return
             name = unquote(uri.path)
+        if name in ("", ":memory:"):
+            return
         path = os.path.realpath(name)
-        for suffix in ("", "-journal", "-wal", "-shm") if name not in ("", ":memory:") else ():
+        for suffix in ("", "-journal", "-wal", "-shm"):
             self._keep(Path(path + suffix), is_write=not suffix)
 
     def _keep(self, path: Path, *, is_write: bool = False) -> None:
@@ -126,13 +126,12 @@ class FileChangeRecorder:
         if path.is_relative_to(self._scratch):
             return
         copy = self._name_copy(path)
-        with (self._originals / "lock").open("a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with holding_lock(self._originals / "lock"):
             if not self._is_original(path):
                 return
             if (kind := _kind(path)) in ("file", "link"):
-                copy.unlink(missing_ok=True)
-                shutil.copy2(path, copy, follow_symlinks=False)
+                # A link would not do: appends, memory maps and native code write in place.
+                KeptVersion(path, copy).copy()
             draft = copy.with_suffix(".draft")
             entry = {"path": str(path), "kind": kind, "inode": _inode(path), "time": time.time_ns()}
             draft.write_text(json.dumps(entry))
@@ -177,15 +176,12 @@ def undo_changes(originals: Path) -> None:
             path.mkdir(parents=True, exist_ok=True)
     # Of several hard links to one file, the one that was kept first has the original content.
     for path, file, entry in sorted(kept, key=lambda row: -row[2]["time"]):
-        copy = file.with_suffix("")
-        if entry["kind"] == "link" or (
-            entry["kind"] == "file" and _version(path) != _version(copy)
-        ):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(copy, path, follow_symlinks=False)  # copy2 would write into a directory
-            shutil.copystat(copy, path, follow_symlinks=False)
+        original = KeptVersion(path, file.with_suffix(""))
+        has_changed = entry["kind"] == "file" and _version(path) != _version(original.place)
+        if has_changed or entry["kind"] == "link":  # Links were removed above.
+            original.write_back()
         file.unlink()
-        copy.unlink(missing_ok=True)
+        original.drop()
     (originals / "lock").unlink(missing_ok=True)
 
 

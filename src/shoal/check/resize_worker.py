@@ -12,7 +12,7 @@ from shoal.check.trace import TraceWriter
 from shoal.fleet.overrides.run_overrides import StopAtStep
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.session.epochs import EpochTracker
-from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.all_reduce import AllReduceStrategy
 

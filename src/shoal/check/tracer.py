@@ -28,8 +28,8 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.overrides.scheduler_length import find_decay_steps
 from shoal.fleet.script.caller import list_frames
 from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.device import walk_graph
-from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.training_step import TrainingStep
 
 _WAIT_SECONDS = 600.0
@@ -213,7 +213,7 @@ class FleetTracer:
     def _kills_at_join(self, session: WorkerSession) -> bool:
         """Workers that need a rank 0 take no step between its kill and the join."""
         has_both = self._instructions.kill_step and self._instructions.join_step
-        return bool(has_both) and getattr(session.world, "needs_rank_zero", False)
+        return bool(has_both) and session.world.needs_rank_zero
 
     def _await_row(self, session: WorkerSession, worker: str, wanted: set[str]) -> set[str]:
         """Wait until a worker has written a row of a wanted kind, and return all its kinds."""
@@ -285,7 +285,7 @@ class FleetTracer:
             "workers": self._fleet.workers // self._replica_size,
             # Under no_sync(), one commit covers several steps, and has their mean loss.
             "first_step": number - len(step.deferred),
-            "has_ddp_batches": session.executor.has_ddp_batches,
+            "has_ddp_batches": step.plan.has_ddp_batches,
             "ends_epoch": ends_epoch,
             "is_accumulated": step.is_accumulated,
             "rank": self._fleet.rank,

@@ -108,8 +108,9 @@ def _checksum_subsets(dataset: Any, crc: int = 0) -> int:
         if indices.dtype.kind in "iu":
             crc = zlib.crc32(indices.astype(np.int64).tobytes(), crc)
         return _checksum_subsets(dataset.dataset, crc)
-    for part in dataset.datasets if isinstance(dataset, ConcatDataset) else ():
-        crc = _checksum_subsets(part, crc)
+    if isinstance(dataset, ConcatDataset):
+        for part in dataset.datasets:
+            crc = _checksum_subsets(part, crc)
     return crc
 
 

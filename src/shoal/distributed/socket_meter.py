@@ -65,7 +65,7 @@ class SocketMeter:
 
     def look(self) -> SentBytes:
         """Read the counters and return the bytes sent so far."""
-        self._count(getattr(self._world, "connections", frozenset()))
+        self._count(self._world.connections)
         weights = 0 if self._rounds is None else self._rounds.transport.socket_sent_bytes
         return SentBytes(group=sum(self._seen.values()), weights=weights)
 

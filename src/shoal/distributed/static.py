@@ -83,7 +83,6 @@ class StaticWorld(UnsupervisedWorld):
         self._size = dist.get_world_size(group)
         self._owns_group = False
         self._membership: Membership | None = None
-        self.rank_store: StaticRankStore | None = None
         self._closed = False
         self._stop_flag = 0.0
 
@@ -174,12 +173,11 @@ class StaticWorld(UnsupervisedWorld):
         if float(flags[0]) > 0:
             self.left = True
 
-    @property
-    def is_run_stopping(self) -> bool:
-        """Whether this worker was asked to leave, which stops all workers."""
-        return self._is_leaving
-
-    wants_to_leave = is_run_stopping
+    def request_leave(self) -> None:
+        """One worker's leave stops all of them."""
+        super().request_leave()
+        self.wants_to_leave = True
+        self.is_run_stopping = True
 
     def leave_on_sigterm(self) -> None:
         """Treat the first SIGTERM as a leave request, unless the script handles that signal."""

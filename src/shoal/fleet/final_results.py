@@ -104,10 +104,10 @@ class FinalResults:
     def claim(self) -> None:
         """Make sure that no other supervisor's primary writes the results and runs the final code too."""
         session = self._session
-        if claim := getattr(getattr(session.world, "link", None), "claim_results", None):
+        if (supervisor := session.world.supervisor_client) is not None:
             try:
                 with session.recorder.busy():
-                    claim(session.progress.step)
+                    supervisor.claim_results(session.progress.step)
             except ResumableStop:
                 session.checkpoint_before_stop()
                 raise

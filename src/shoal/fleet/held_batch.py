@@ -45,10 +45,10 @@ class HeldBatchCheck:
         is_enabled: False in a trial, and once the warning has been given.
     """
 
-    def __init__(self, session: WorkerSession, peers: FleetPeers) -> None:
+    def __init__(self, session: WorkerSession, peers: FleetPeers, *, is_enabled: bool) -> None:
         self._session = session
         self._peers = peers
-        self.is_enabled = True
+        self.is_enabled = is_enabled
         self._registered_at: dict[str, str] = {}
         self._is_repeating = False
         self._watches_files = False

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -22,6 +23,25 @@ from shoal.fleet.script.advice import advise
 from shoal.fleet.step.other_modules import list_wrappers
 
 _log = logging.getLogger(__name__)
+
+
+class Placement(NamedTuple):
+    """A worker's device.
+
+    Attributes:
+        moves_model: False if a DDP script has placed the model itself. Its frozen parts may be on the host
+            on purpose.
+    """
+
+    device: torch.device
+    moves_model: bool
+
+
+def choose_placement(model: nn.Module, name: str | torch.device) -> Placement:
+    """Resolve the ``device`` of ``shoal.init`` for ``model``, and make a CUDA device the current one."""
+    script_device = find_script_device(model)
+    device = resolve_device(name, script_device)
+    return Placement(device, moves_model=name != "auto" or device != script_device)
 
 
 def find_script_device(model: nn.Module) -> torch.device | None:

@@ -24,8 +24,9 @@ from shoal.fleet.optim.combined import split
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import unwrap_compiled
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.batch_policy import idle_remedy, idle_workers
-from shoal.fleet.step.executor import CommittedStep, StepExecutor
+from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.scaling import check_range
 from shoal.scaling.base import Rule, optimizer_kind
@@ -105,6 +106,10 @@ class RunRecorder:
                 self.seconds_by_phase[self._phase] = spent + now - self._phase_start
             self._phase, self._phase_start = phase, now
         self._world.report({**self._status, "phase": "busy" if self._is_busy else phase})
+
+    def note_waiting(self, is_waiting: bool) -> None:
+        """Report that a forward or backward pass waits for peers, or that it computes again."""
+        self.phase("exchange" if is_waiting else "compute")
 
     @contextmanager
     def busy(self) -> Iterator[None]:

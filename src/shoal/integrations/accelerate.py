@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from shoal._support.worker_env import worker_env
+from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.accelerate_schedules import convert_lambdas, is_ambiguous
 from shoal.integrations.base import (
@@ -17,7 +18,6 @@ from shoal.integrations.base import (
     patching,
     refuse,
     require_extra,
-    skip_on_all_workers,
 )
 from shoal.integrations.rank_entries import SaveHooks
 
@@ -246,7 +246,7 @@ class Accelerator(FleetAccelerator):
             obj = PackedState(obj, self.device)
         # Where ranks differ, the run keeps each one's entries, so the replica check need not warn.
         on_unequal = (lambda _: None) if may_differ else None
-        self.fleet._session.worker_state.register(name, obj, on_unequal=on_unequal)
+        AdapterInterface(self.fleet).session.worker_state.register(name, obj, on_unequal=on_unequal)
 
     # prepare()
 
@@ -336,8 +336,9 @@ class Accelerator(FleetAccelerator):
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Also give the objects' state to joiners, and keep it in the run's own checkpoints."""
         super().register_for_checkpointing(*objects)
-        for index, obj in enumerate(objects if self._run else (), len(self._prepared.custom)):
-            self._register(f"trainer.custom.{index}", obj, may_differ=True)
+        if self._run is not None:
+            for index, obj in enumerate(objects, len(self._prepared.custom)):
+                self._register(f"trainer.custom.{index}", obj, may_differ=True)
         self._prepared.custom += objects
         if self._run is not None:
             self._run.rank_entries.attach()
@@ -502,7 +503,7 @@ class Accelerator(FleetAccelerator):
             self._scheduler_steps = 0
             if run.position.batches < skip_batches * self.processes:
                 for _ in step.micro_batches:
-                    skip_on_all_workers(step)
+                    run.skip_on_all_workers(step)
                 self._commit()
                 continue
             if run.updates is not None:
@@ -513,7 +514,7 @@ class Accelerator(FleetAccelerator):
                 yield from self._yield_batch(batch)
                 if step.backward_calls == index and self._is_fast_forwarding:
                     # The script passes over the batches that its checkpoint has trained.
-                    skip_on_all_workers(step)
+                    run.skip_on_all_workers(step)
                     self._commit()
                 elif step.backward_calls == index:
                     raise UsageError(
@@ -598,7 +599,7 @@ class Accelerator(FleetAccelerator):
         factor = math.ceil(count / processes) / run.step_accumulation
         if self._prepared.custom and not self._accumulates and run.has_extra_passes(step):
             # Without accumulate(), the script has no reason to look at sync_gradients.
-            run.fleet._held_batch.warn(
+            run.interface.held_batch.warn(
                 f"runs the loop's body at {find_script_line()}",
                 "which may update its registered objects more often than without shoal",
             )
@@ -624,7 +625,7 @@ class Accelerator(FleetAccelerator):
         # Scripts count their steps by this flag, so it turns off if the step has to be repeated.
         self.sync_gradients = step.commit()
         if not self.sync_gradients:
-            run.fleet._loop.undo_rest_of_step()  # Such as the update of a teacher.
+            run.interface.undo_rest_of_step()  # Such as the update of a teacher.
             return True
         local_batches = run.local_batches
         reference_steps = run.advance(self._step_batches)
@@ -655,7 +656,11 @@ class Accelerator(FleetAccelerator):
         self._stop_after_break()
         workers = self.workers
         # The seed has no history, which a joiner would lack. Loaders that are open together differ.
-        place = self.fleet._progress.seed, self.fleet.step_count, len(self._open_passes)
+        place = (
+            AdapterInterface(self.fleet).progress.seed,
+            self.fleet.step_count,
+            len(self._open_passes),
+        )
         seed = zlib.crc32(repr(place).encode())
         rounds = EvaluationRounds(workers, self.fleet, prepared.loader, prepared.whole.device, seed)
         output = workers.exchange_output_model()
@@ -857,8 +862,9 @@ class Accelerator(FleetAccelerator):
         """Load Accelerate's checkpoint. A joining worker does not need it, and it may be deleted by now."""
         try:
             with ExitStack() as stack:
-                for model in self._prepared.models if worker_env.is_sharded_run else ():
-                    stack.enter_context(showing_ties(model))
+                if worker_env.is_sharded_run:
+                    for model in self._prepared.models:
+                        stack.enter_context(showing_ties(model))
                 super().load_state(input_dir, *args, **kwargs)
             self._is_fast_forwarding = self.workers is None
             self._loaded_checkpoint = Path(input_dir or Path(self.project_dir, "checkpoints"))

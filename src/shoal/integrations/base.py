@@ -41,6 +41,7 @@ from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun,
 from shoal.distributed.control.setup_client import holding_turn, read_start_position
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
+from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.batches.growth import BatchGrowth
 from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import Fleet
@@ -68,6 +69,7 @@ from shoal.sync import AllReduce
 _log = logging.getLogger(__name__)
 
 _PART_NAME = "trainer"
+_MAX_PLANNED_WORKERS = 1024
 
 _ATTRIBUTES = Patch(
     "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics",
@@ -215,6 +217,7 @@ class TrainerRun:
 
     Attributes:
         is_held: whether every step has the samples of DDP on the planned workers.
+        interface: what the adapter may use of the fleet besides its public methods, after :meth:`open`.
         order: the run's, or None if shoal shuffles the samples itself.
         accumulation: batches in a step of one worker alone, or of one rank if the batch is held or split.
             If the batch grows, in a final step.
@@ -361,7 +364,7 @@ class TrainerRun:
 
     @property
     def growth(self) -> BatchGrowth | None:
-        return self.fleet._session.length.growth
+        return self.interface.session.length.growth
 
     @property
     def manual_update_conflict(self) -> str:
@@ -413,23 +416,26 @@ class TrainerRun:
             self.updates = ManualUpdates(model, optimizers, scaler)
             optimizer = self.updates.fleet_optimizer
         self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
+        self.interface = AdapterInterface(self.fleet)
         with self._closing_on_error():
             if not repeats_epoch_end:
-                self.fleet._session.epochs.leave_body_to_trainer()
-            self.fleet._joins_when_read = False
+                self.interface.session.epochs.leave_body_to_trainer()
+            self.interface.postpone_join()
             if self.overrides.adapt and not (worker_env.is_sharded_run or self.overrides.is_trial):
-                self.fleet._session.worker_state.base.declare()
-            self.fleet._session.steps.on_ranks_used.append(self._note_fleet_batches)
+                self.interface.session.worker_state.base.declare()
+            self.interface.session.steps.on_ranks_used.append(self._note_fleet_batches)
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             may_continue = may_join_a_run() or bool(self._options.get("resume"))
-            self.files = FrameworkFiles(self.fleet, may_continue=may_continue)
+            self.files = FrameworkFiles(
+                self.fleet, self.interface.session, may_continue=may_continue
+            )
             if self.updates is not None:
-                self.updates.attach(self.fleet._session)
+                self.updates.attach(self.interface.session)
             self._open_source()
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
             self._adapt_length_check(self._schedulers if paces_schedulers else [])
             self.rank_entries = RankEntries(
-                self, trainer, self.fleet._session, self.workers.isolating
+                self, trainer, self.interface.session, self.workers.isolating
             )
             self.fleet.register(_PART_NAME, self)
             self.rank_entries.attach()
@@ -437,7 +443,7 @@ class TrainerRun:
                 self.fleet.register(f"trainer.scheduler.{index}", scheduler)
 
     def _adapt_length_check(self, paced: Sequence[Any]) -> None:
-        for check in self.fleet._session.steps.on_commit:
+        for check in self.interface.session.steps.on_commit:
             if isinstance(check, ScheduleLengthCheck):
                 check.is_measurable = lambda one: one not in paced or self._has_steady_pace
                 check.advice = "Plan it for the run's steps, and let the framework step it."
@@ -477,7 +483,7 @@ class TrainerRun:
             limit_steps=self._limit_steps,
             to_device=self._moves_batches,
         )
-        has_statistics = bool(self.fleet._session.executor.norm.size)
+        has_statistics = bool(self.interface.session.executor.norm.size)
         if self.is_held and not self.is_split and (self.keeps_ranks_whole or has_statistics):
             self.source.batching = replace(self.source.batching, ddp_ranks=self.planned_workers)
         if self.growth is not None:
@@ -493,7 +499,7 @@ class TrainerRun:
         Args:
             batches: those that all workers have trained in ``epoch``.
         """
-        progress, reader = self.fleet._progress, self.source.reader
+        progress, reader = self.interface.progress, self.source.reader
         batches = int(min(batches, self.epoch_batches))
         is_whole = batches == self.epoch_batches
         steps = math.ceil(batches / self.reference_batches)
@@ -539,10 +545,12 @@ class TrainerRun:
         """Keep the schedule of a checkpoint that was planned for another number of workers."""
         if self.epoch_batches == math.inf or self._limit_steps:
             return
-        errors = {}
-        for self.planned_workers in (self.planned_workers, *range(1, 1025)):  # noqa: B020
-            errors[self.planned_workers] = round(abs(self.epoch_steps - steps_per_epoch))
-        self.planned_workers = min(errors, key=errors.__getitem__)
+        # The present number comes first, so that it wins a tie.
+        candidates = (self.planned_workers, *range(1, _MAX_PLANNED_WORKERS + 1))
+        self.planned_workers = min(
+            candidates,
+            key=lambda workers: round(abs(self._count_epoch_steps(workers) - steps_per_epoch)),
+        )
 
     def join(self, *, resume_option: str | None = None, missing_checkpoint: object = None) -> None:
         """Join the fleet and load its state.
@@ -554,12 +562,16 @@ class TrainerRun:
         with self._closing_on_error():
             is_primary = self.fleet.is_primary  # The first use joins.
             self.use_order(self.order)
-            if missing_checkpoint and not self.fleet._progress.step:
+            if missing_checkpoint and not self.interface.progress.step:
                 raise UsageError(
                     f"There is no complete checkpoint at {missing_checkpoint}, and the run has no state "
                     "of its own to continue from. Pass the path of an existing checkpoint."
                 )
-            if self.is_at_start and self.fleet._progress.offset and not self.workers.step_together:
+            if (
+                self.is_at_start
+                and self.interface.progress.offset
+                and not self.workers.step_together
+            ):
                 raise UsageError(
                     "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
                     "from an epoch's end, or continue the run with `shoal run --resume`."
@@ -577,7 +589,7 @@ class TrainerRun:
             f"The global batch stays {self.reference_batches * self.batch_size}{unit} at every size, as under "
             f"torchrun with a world size of {self.planned_workers}."
         )
-        self.fleet._session.recorder.event({"kind": "note", "text": text})
+        self.interface.session.recorder.event({"kind": "note", "text": text})
 
     def replan(self, create_schedulers: Callable[[], Iterable[Any]]) -> None:
         """Give the schedulers the lengths that follow from ``planned_workers``, after it has changed.
@@ -638,7 +650,12 @@ class TrainerRun:
 
     def limit_steps(self, max_steps: int) -> None:
         """End the run when the framework has counted this many steps."""
-        self.fleet._session.length.limit_steps(max(1, max_steps - self.extra_steps))
+        self.interface.session.length.limit_steps(max(1, max_steps - self.extra_steps))
+
+    def skip_on_all_workers(self, step: TrainingStep) -> None:
+        """Skip a micro-batch. Unlike ``step.skip()`` it allows a sharded model, as no worker has a pass."""
+        zero = torch.zeros((), device=self.interface.session.device, requires_grad=True)
+        step.backward(zero, weight=0)
 
     def skip_rest_of_epoch(self, step: TrainingStep) -> None:
         """Discard ``step`` and end the epoch. Every worker that has a batch must call this."""
@@ -647,11 +664,12 @@ class TrainerRun:
                 "Under a sync rule an epoch cannot end early. Limit its batches in advance instead."
             )
         self.workers.gather(None, call="the hook that ends the epoch")
-        self.fleet._session.rollback.keep_changes()
+        self.interface.session.rollback.keep_changes()
         step.abort()
-        progress = self.fleet._progress
-        progress.skipped += not progress.offset  # At its first position an epoch would not end.
-        self.fleet._session.length.end_epoch()
+        progress = self.interface.progress
+        if not progress.offset:  # At its first position an epoch would not end.
+            progress.skipped += 1
+        self.interface.session.length.end_epoch()
 
     def log_scores(self, scores: Mapping[str, Any]) -> None:
         """Record the numbers among a trainer's metrics, for a study and for the run's goal."""
@@ -659,7 +677,7 @@ class TrainerRun:
         for key, value in scores.items():
             with suppress(UsageError):
                 numbers |= to_scalars({key: value})
-        if numbers and not self.fleet._closed:
+        if numbers and not self.interface.is_closed:
             self.fleet.log(numbers)
 
     @property
@@ -687,7 +705,7 @@ class TrainerRun:
     @contextmanager
     def running_hooks(self, *, replay: bool) -> Iterator[None]:
         """Run start hooks. With ``replay`` the run is past them, so their effect on it is undone."""
-        worker_state = self.fleet._session.worker_state
+        worker_state = self.interface.session.worker_state
         saved = copy.deepcopy(self.state_dict()) if replay else None
         # The others are this state, the schedulers, and a step's gradients.
         parts = [p for p in worker_state.parts.list_shared(Origin.SCRIPT) if p.is_copied_each_step]
@@ -748,13 +766,13 @@ class TrainerRun:
             return 1
         if (planned := self.growth.max_steps) is None:
             return reference_steps
-        if (epochs := self.fleet._session.length.max_epochs) and self.epoch_batches < math.inf:
+        if (epochs := self.interface.session.length.max_epochs) and self.epoch_batches < math.inf:
             planned = min(planned, epochs * self.epoch_steps)
         return self.growth.count_scheduler_steps(planned)
 
     def count_local_steps(self, earlier_batches: int, limit: float) -> int:
         """Count the :attr:`local_batches` since then, slowed so that the run has at most ``limit``."""
-        epochs = self.fleet._session.length.max_epochs
+        epochs = self.interface.session.length.max_epochs
         if not epochs or math.inf in (limit, self.epoch_batches):
             return self.local_batches - earlier_batches
         length = math.ceil(self.epoch_batches * self.batch_size / self._given_local_batch)
@@ -766,22 +784,31 @@ class TrainerRun:
     @property
     def reference_batches(self) -> int:
         """Batches in a reference step."""
-        return (
-            self.accumulation if self._limit_steps else self._batches_per_step(self.planned_workers)
-        )
+        return self._count_reference_batches(self.planned_workers)
+
+    def _count_reference_batches(self, planned_workers: int) -> int:
+        return self.accumulation if self._limit_steps else self._batches_per_step(planned_workers)
 
     @property
     def worker_batches(self) -> float:
         """The length that DDP's loader would have on each planned worker."""
+        return self._count_worker_batches(self.planned_workers)
+
+    def _count_worker_batches(self, planned_workers: int) -> float:
         if self.epoch_batches == math.inf:
             return math.inf
         rounded = math.floor if self.loader.drop_last and self._has_rank_batches else math.ceil
-        return rounded(self.epoch_batches * self.accumulation / self.reference_batches)
+        return rounded(
+            self.epoch_batches * self.accumulation / self._count_reference_batches(planned_workers)
+        )
 
     @property
     def epoch_steps(self) -> int:
         """Reference steps in an epoch of known length."""
-        return max(1, math.ceil(self.worker_batches / self.accumulation))
+        return self._count_epoch_steps(self.planned_workers)
+
+    def _count_epoch_steps(self, planned_workers: int) -> int:
+        return max(1, math.ceil(self._count_worker_batches(planned_workers) / self.accumulation))
 
     @property
     def batches_left(self) -> float:
@@ -823,14 +850,14 @@ class TrainerRun:
 
     def has_extra_passes(self, step: TrainingStep) -> bool:
         """Whether a held batch makes this worker's hooks run more often than the script's accumulation."""
-        return self.fleet._held_batch.has_extra_passes(step, self._given_accumulation)
+        return self.interface.held_batch.has_extra_passes(step, self._given_accumulation)
 
     def warn_about_hooks(self, hooks: Iterable[Callable[..., Any]], framework: str) -> None:
         """Name the first of these per-batch hooks that is not from the ``framework`` package."""
         for hook in hooks:
             package = str(getattr(hook, "__module__", framework)).partition(".")[0]
             if package not in (framework, "shoal"):
-                self.fleet._held_batch.warn_about_hook(hook)
+                self.interface.held_batch.warn_about_hook(hook)
                 return
 
     def _note_fleet_batches(self) -> None:
@@ -838,7 +865,7 @@ class TrainerRun:
 
         Under a sync rule the workers may differ in speed, and they train a lost worker's samples again.
         """
-        session = self.fleet._session
+        session = self.interface.session
         executor = session.executor
         is_countable = self.epoch_batches < math.inf and not (self._limit_steps or self.growth)
         if not (isinstance(executor, LocalStepExecutor) and session.steps.in_step and is_countable):
@@ -940,7 +967,7 @@ class TrainerRun:
 
     def read_script_states(self) -> list[Any]:
         """Return the states of the callbacks and the registered objects, without a copy."""
-        parts = self.fleet._session.worker_state.parts.list_shared(Origin.SCRIPT)
+        parts = self.interface.session.worker_state.parts.list_shared(Origin.SCRIPT)
         with self.isolating():
             states = [one.state_dict() for one in self._trainer.list_stateful().values()]
             return [*states, save_parts(part for part in parts if part.name != _PART_NAME)]
@@ -977,11 +1004,6 @@ def close_unless_sharded(fleet: Fleet) -> None:
     """
     if sys.exception() is not None or not worker_env.is_sharded_run:
         fleet.close()
-
-
-def skip_on_all_workers(step: TrainingStep) -> None:
-    """Skip a micro-batch. Unlike ``step.skip()`` it allows a sharded model, as no worker waits for a pass."""
-    step.backward(torch.zeros((), device=step._session.device, requires_grad=True), weight=0)
 
 
 def check_unwrapped(model: nn.Module) -> None:

@@ -17,22 +17,21 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from shoal._support.file_versions import name_version, shorten
 from shoal._support.fs import write_json
 from shoal._support.setup_end import end_setup
 from shoal._support.worker_env import worker_env
 from shoal.distributed.control.checkpoint_store import list_checkpoints
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.fleet import Fleet
-from shoal.fleet.session import Lifecycle
+from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.integrations.save_journal import (
     Moment,
     Row,
     SaveJournal,
     Undone,
     move_aside,
-    name_version,
     resolve_entry,
-    shorten,
 )
 
 _START = Moment(-1, 0)
@@ -48,9 +47,9 @@ class FrameworkFiles:
         may_continue: whether the saves that the run directory lists are this run's.
     """
 
-    def __init__(self, fleet: Fleet, *, may_continue: bool) -> None:
+    def __init__(self, fleet: Fleet, session: WorkerSession, *, may_continue: bool) -> None:
         self._fleet = fleet
-        self._session = fleet._session
+        self._session = session
         self._may_continue = may_continue
         self._journal: SaveJournal | None = None
         # Only these can be undone. A peer may save again as soon as this worker has joined.

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from shoal._support import journal
 from shoal._support.file_events import Action, Change, add_listener, remove_listener
-from shoal._support.fs import atomic_path
+from shoal._support.file_versions import KeptVersion, is_directory, name_version
 from shoal._support.patches import Patch, Undo
 
 _log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class _Save:
     root: Path
     fallback: Path
     thread: int = field(default_factory=threading.get_ident)
-    links: dict[Path, Path | None] = field(default_factory=dict[Path, Path | None])
+    links: dict[Path, KeptVersion | None] = field(default_factory=dict)
 
 
 @dataclass
@@ -168,18 +168,16 @@ class SaveJournal:
         if action in harmless or not path.is_relative_to(save.root):
             return
         if path not in save.links:
-            places = self._list_places(self._record(save, path, exists=exists))
-            save.links[path] = _keep(path, places, needs_content=needs_content) if places else None
-        link = save.links[path]
-        is_in_place = exists and action in (Action.OVERWRITE, Action.TRUNCATE)
-        if is_in_place and link is not None and link.exists() and path.samefile(link):
-            with atomic_path(path, fsync=False) as draft:  # The write must not reach the kept file.
-                if needs_content:
-                    shutil.copyfile(link, draft)
-            shutil.copymode(link, path)
+            candidates = self._list_candidates(path, self._record(save, path, exists=exists))
+            save.links[path] = (
+                _keep(candidates, needs_content=needs_content) if candidates else None
+            )
+        linked = save.links[path]
+        if linked is not None and action in (Action.OVERWRITE, Action.TRUNCATE):
+            linked.detach(with_content=needs_content)
 
     def _record(self, save: _Save, path: Path, *, exists: bool) -> Row:
-        is_kept = exists and path not in self._changed and not _is_directory(path)
+        is_kept = exists and path not in self._changed and not is_directory(path)
         self._changed.add(path)
         row = Row(
             is_new=not exists,
@@ -196,10 +194,12 @@ class SaveJournal:
         """In the copy of a run directory, the rows name the original's files."""
         return row.directory == str(self.directory)
 
-    def _list_places(self, row: Row) -> list[Path]:
-        """Return where the earlier version may be."""
+    def _list_candidates(self, path: Path, row: Row) -> list[KeptVersion]:
+        """Return the earlier version, once for each place where it may be."""
+        if not row.kept_name:
+            return []
         directories = [self.directory, row.fallback] if self._is_own(row) else [self.directory]
-        return [Path(directory, row.kept_name) for directory in directories if row.kept_name]
+        return [KeptVersion(path, Path(directory, row.kept_name)) for directory in directories]
 
     def undo(self, saves: list[Moment], other_versions: Path) -> Undone:
         """Return the files to their state before ``saves``, except those that something else has rewritten."""
@@ -211,21 +211,20 @@ class SaveJournal:
         new = {path for path, row in changes.items() if row.is_new}
         for path, row in changes.items():
             files = {file for file in versions if file.is_relative_to(path)}
-            link = next(filter(os.path.lexists, self._list_places(row)), None)
+            kept = next((each for each in self._list_candidates(path, row) if each.exists), None)
             if files and files <= foreign:
                 continue
-            if not (row.is_new or link):
+            if not (row.is_new or kept):
                 if row.kept_name and _read_version(path) == row.version:
                     undone.failed.append(path)
                 continue
-            if row.is_root and _is_directory(path):  # Others may write there too.
+            if row.is_root and is_directory(path):  # Others may write there too.
                 continue
             if os.path.lexists(path):
                 undone.places.add(move_aside(path, other_versions, Path(row.fallback)))
                 undone.withdrawn.append(path)
-            if link and new.isdisjoint(path.parents):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                os.replace(link, path)
+            if kept and new.isdisjoint(path.parents):
+                kept.put_back()
                 undone.restored.append(path)
         for path, row in reversed(changes.items()):
             with suppress(OSError):
@@ -239,9 +238,9 @@ class SaveJournal:
     def release(self, saves: Iterable[Moment]) -> None:
         """Complete the framework's removals. The files that ``saves`` created can still be withdrawn."""
         for moment in saves:
-            for row in self.list_changes([moment]).values():
-                for link in self._list_places(row):
-                    link.unlink(missing_ok=True)
+            for path, row in self.list_changes([moment]).items():
+                for version in self._list_candidates(path, row):
+                    version.drop()
 
     def forget(self, saves: Iterable[Moment]) -> None:
         for moment in saves:
@@ -257,38 +256,27 @@ class SaveJournal:
             file.write(f"{journal.encode(row)}\n")
 
 
-def _keep(path: Path, places: list[Path], *, needs_content: bool) -> Path | None:
-    """Keep a file's present version in the first place that works. Return that if it is a hard link."""
-    for place in places:
-        with suppress(OSError):
-            os.link(path, place, follow_symlinks=False)
-            return place
+def _keep(candidates: list[KeptVersion], *, needs_content: bool) -> KeptVersion | None:
+    """Keep a file's present version in the first place that works. Return it if it is a hard link."""
+    for version in candidates:
+        if version.link():
+            return version
+    beside_file = candidates[-1]
     try:
         if needs_content:
-            with atomic_path(places[-1], fsync=False) as draft:
-                shutil.copy2(path, draft)
+            beside_file.copy()
         else:
-            os.rename(path, places[-1])
-            path.touch(places[-1].lstat().st_mode)  # The framework's removal must find a file.
+            beside_file.take()
     except OSError as error:
-        _log.warning("Cannot keep %s (%s). It will not return if the run goes back.", path, error)
+        _log.warning(
+            "Cannot keep %s (%s). It will not return if the run goes back.", beside_file.path, error
+        )
     return None
 
 
 def resolve_entry(path: Path) -> Path:
     """Return the path as a journal has it. A link to a file, such as ``last.ckpt``, is not followed."""
     return path.resolve() if path.is_dir() else path.parent.resolve() / path.name
-
-
-def shorten(path: Path) -> Path:
-    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
-
-
-def name_version(path: Path, directory: Path) -> Path:
-    """Return the place of ``path`` in a directory of other versions, and create its parents."""
-    target = directory / str(shorten(path)).lstrip(os.sep)
-    target.parent.mkdir(parents=True, exist_ok=True)
-    return target
 
 
 def move_aside(path: Path, directory: Path, fallback: Path) -> Path:
@@ -303,12 +291,8 @@ def move_aside(path: Path, directory: Path, fallback: Path) -> Path:
     return directory
 
 
-def _is_directory(path: Path) -> bool:
-    return path.is_dir() and not path.is_symlink()
-
-
 def _read_version(path: Path) -> list[int] | None:
-    if not os.path.lexists(path) or _is_directory(path):
+    if not os.path.lexists(path) or is_directory(path):
         return None
     status = path.lstat()
     return [status.st_size, status.st_mtime_ns]

@@ -527,7 +527,7 @@ class ShoalTrainer(Trainer):
             self.args.average_tokens_across_devices or processes == 1
         )
         if run.is_held:  # DDP keeps the running statistics of rank 0.
-            run.fleet._session.executor.rank_zero_batches = math.ceil(count / processes)
+            run.interface.follow_rank_zero(math.ceil(count / processes))
 
         def backward(loss: Tensor, **_: Any) -> None:
             # DDP adds up each process's losses and averages the processes. shoal averages the batches.

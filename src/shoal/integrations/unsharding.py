@@ -50,7 +50,7 @@ def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
         A stack that shards them again when it is closed, for more training in the same fleet.
     """
     undo = ExitStack()
-    session = run.fleet._session
+    session = run.interface.session
     models = nn.ModuleList(m for m in session.executor.model.modules() if m in sharded_by_adapter)
     is_passing = isinstance(session.world, FinishedWorld)
     if not models or not (is_passing or session.member.lifecycle is Lifecycle.FINISHED):
@@ -108,7 +108,7 @@ def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
 
 def _agree_on_room(run: TrainerRun) -> tuple[float, float, bool]:
     """Return the least room on a device and on a host, and whether the run's state has sharded copies."""
-    devices = run.fleet._session.device, torch.device("cpu")
+    devices = run.interface.session.device, torch.device("cpu")
     own = *map(_measure_room_bytes, devices), has_shards(run.read_script_states())
     rooms, host_rooms, have_copies = zip(*run.workers.gather(own), strict=True)
     agreed = min(rooms), min(host_rooms), any(have_copies)

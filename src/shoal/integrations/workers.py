@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from shoal.distributed.transfer.serialization import decode, encode
-from shoal.fleet.default_group.peers import FleetPeers
+from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.evaluation.evaluator import run_rounds
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.state.packing import pack, unpack
@@ -41,11 +41,10 @@ class Workers:
     ) -> None:
         self._fleet = fleet
         self._optimizers = optimizers
-        self._strategy = fleet._strategy
+        self._interface = AdapterInterface(fleet)
+        self._strategy = self._interface.strategy
         self._schedulers = [SchedulerState(scheduler) for scheduler in schedulers]
-        fleet._peers.is_local = lambda: self.shares is False
-        self._peers = FleetPeers(fleet._loop)
-        self._peers.enable()
+        self._peers = self._interface.open_collectives(is_local=lambda: self.shares is False)
         self.name = uuid.uuid4().hex
         self.shares: bool | None = None
         self.is_isolated = False
@@ -70,7 +69,7 @@ class Workers:
 
     @property
     def is_closed(self) -> bool:
-        return self._fleet._closed
+        return self._interface.is_closed
 
     @property
     def is_sharded(self) -> bool:

@@ -46,7 +46,7 @@ from shoal.launcher.membership.exit_decision import (
     repeats_error,
 )
 from shoal.launcher.membership.mode import Mode
-from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.records import get_number
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
     INTERRUPTED,
@@ -589,8 +589,9 @@ class NodeAgent:
             result: The run's exit code, if its lease has it.
             has_unsent_files: This machine's last files could not be stored.
         """
-        for name, code in self._exits.unreported.items() if self.is_answered else ():
-            self._report_exit(name, code)
+        if self.is_answered:
+            for name, code in self._exits.unreported.items():
+                self._report_exit(name, code)
         if result is None and not self.is_standby:
             result = self.link.orders.get("exit_code")
             # The supervisor exits on this, perhaps before it replies.
@@ -824,27 +825,28 @@ class NodeAgent:
             if code > 0 and code not in (RESUMABLE, USER_ERROR, DIVERGED) and not self.is_stopping:
                 with contextlib.suppress(OSError, RequestRejected):
                     self._exits.note_position(name, self._call("status", {}, 0.0)["members"])
-        for name, code in list(self._exits.unreported.items()) if self.is_answered else ():
-            self.link.forward_metrics(name)
-            if self.has_given_up or (self._is_leaving and code == RESUMABLE):
-                continue  # Its checkpoint is stored first, since the supervisor then resumes from it.
-            reply = self._report_exit(name, code)
-            if reply is None:
-                return
-            del self._exits.unreported[name]
-            action = self._exits.handle(
-                name,
-                code,
-                reply,
-                replica_size=self.config.replica_size,
-                is_stopping=self.is_stopping,
-            )
-            if action is Action.RESTART:
-                continue
-            self._announce_set_aside(name)
-            is_moved = reply.get("rejoin") and code != DIVERGED
-            if is_moved and not (self.is_stopping or self._devices.find_exclusion(name)):
-                self._replace_worker()
+        if self.is_answered:
+            for name, code in list(self._exits.unreported.items()):
+                self.link.forward_metrics(name)
+                if self.has_given_up or (self._is_leaving and code == RESUMABLE):
+                    continue  # Its checkpoint is stored first, since the supervisor then resumes from it.
+                reply = self._report_exit(name, code)
+                if reply is None:
+                    return
+                del self._exits.unreported[name]
+                action = self._exits.handle(
+                    name,
+                    code,
+                    reply,
+                    replica_size=self.config.replica_size,
+                    is_stopping=self.is_stopping,
+                )
+                if action is Action.RESTART:
+                    continue
+                self._announce_set_aside(name)
+                is_moved = reply.get("rejoin") and code != DIVERGED
+                if is_moved and not (self.is_stopping or self._devices.find_exclusion(name)):
+                    self._replace_worker()
         if self._exits.restarting and not (self.processes or self._exits.unreported):
             count = len(self._exits.restarting)
             self._exits.restarting.clear()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import itertools
 import json
 import os
@@ -16,6 +15,7 @@ from pathlib import Path
 from shoal._support.fs import atomic_write
 from shoal._support.history import read_series
 from shoal._support.journal import read_batches
+from shoal._support.locks import try_lock
 from shoal._support.thinning import count_merged
 from shoal._support.urls import parse_url
 from shoal._support.worker_env import TOKEN_VARIABLE, worker_env
@@ -192,10 +192,7 @@ class RunLock:
             atomic_write(run_dir / LOCK_FILE, "", mode=0o600)
         self._fd = os.open(run_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(self._fd)
-            raise RunInUse(run_dir) from None
+            is_taken = not try_lock(self._fd)
         except OSError as error:
             # Some NFS and Lustre mounts have no locks. A running supervisor leaves control.json.
             if not force and (run_dir / CONTROL_FILE).exists():
@@ -204,6 +201,10 @@ class RunLock:
                     f"Cannot lock {run_dir} ({error.strerror}), and another supervisor may be "
                     f"using it. If none is running, delete {run_dir / CONTROL_FILE}."
                 ) from None
+            return
+        if is_taken:
+            os.close(self._fd)
+            raise RunInUse(run_dir)
 
     def release(self) -> None:
         os.close(self._fd)

@@ -43,7 +43,7 @@ from shoal.integrations.adapt import build_variables
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
 from shoal.launcher.membership.devices import DeviceHealth
-from shoal.launcher.membership.registry import NO_LIMIT
+from shoal.launcher.membership.size import NO_LIMIT
 from shoal.launcher.membership.watchdog import is_running
 from shoal.launcher.rundir import has_trained, log_file
 from shoal.launcher.worker.kept_files import KeptFiles

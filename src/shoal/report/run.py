@@ -443,13 +443,14 @@ def _describe_membership(events: Sequence[Row]) -> tuple[dict[str, str], dict[st
     went: dict[str, str] = {}
     for event in events:
         names = event.get("names")
-        for name in map(str, names) if isinstance(names, (list, tuple)) else ():
-            where = f"step {event.get('step', '?')}"
-            if event["kind"] == "join":
-                came.setdefault(name, f"joined at {where}")
-                went.pop(name, None)
-            elif event["kind"] in ("leave", "kill"):
-                went[name] = f"{'left' if event['kind'] == 'leave' else 'killed'} at {where}"
+        if isinstance(names, (list, tuple)):
+            for name in map(str, names):
+                where = f"step {event.get('step', '?')}"
+                if event["kind"] == "join":
+                    came.setdefault(name, f"joined at {where}")
+                    went.pop(name, None)
+                elif event["kind"] in ("leave", "kill"):
+                    went[name] = f"{'left' if event['kind'] == 'leave' else 'killed'} at {where}"
     return came, went
 
 

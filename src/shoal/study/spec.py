@@ -173,12 +173,13 @@ class StudySpec:
                 "start a new study in another directory."
             )
         # Fail now rather than in a runner.
-        for batch in (
-            self.global_batches if curve.extras or curve.schedule not in SCHEDULE_PARAMETERS else ()
-        ):
-            parameters = curve.parameters(batch, (0.0,) * len(curve.space))
-            table = curve.schedule_at(parameters)
-            schedules.from_table(table, epoch_samples=workload.samples("train"), step_samples=batch)
+        if curve.extras or curve.schedule not in SCHEDULE_PARAMETERS:
+            for batch in self.global_batches:
+                parameters = curve.parameters(batch, (0.0,) * len(curve.space))
+                table = curve.schedule_at(parameters)
+                schedules.from_table(
+                    table, epoch_samples=workload.samples("train"), step_samples=batch
+                )
 
     def _as_recorded(self, workload: Workload) -> Workload:
         """Read the data once if the study began that way, so that its objective stays the same."""
@@ -361,22 +362,23 @@ class StudySpec:
 
     def _check_goals(self) -> None:
         hardest(self.goals)
-        for goal in self.goals if self.script is None else ():
-            split, _, name = goal.metric.partition("/")
-            if split != "val" or not name:
-                raise UsageError(
-                    f"Goals must be measured on validation data (val/NAME), got {goal.metric!r}."
-                )
-            if goal.larger_is_better:
-                raise UsageError(
-                    f"Studies do not support larger_is_better, which is set for {goal.metric}. "
-                    "Use an error such as 1 - accuracy."
-                )
-            if goal.value <= 0:
-                raise UsageError(
-                    f"The goal {goal.value:g} is unreachable, because metrics are non-negative "
-                    "and must be strictly below it. Use a value above 0."
-                )
+        if self.script is None:
+            for goal in self.goals:
+                split, _, name = goal.metric.partition("/")
+                if split != "val" or not name:
+                    raise UsageError(
+                        f"Goals must be measured on validation data (val/NAME), got {goal.metric!r}."
+                    )
+                if goal.larger_is_better:
+                    raise UsageError(
+                        f"Studies do not support larger_is_better, which is set for {goal.metric}. "
+                        "Use an error such as 1 - accuracy."
+                    )
+                if goal.value <= 0:
+                    raise UsageError(
+                        f"The goal {goal.value:g} is unreachable, because metrics are non-negative "
+                        "and must be strictly below it. Use a value above 0."
+                    )
         if len({goal.value for goal in self.goals}) < len(self.goals):
             raise UsageError(
                 f"The goals {[g.value for g in self.goals]} contain a value twice. Remove the "

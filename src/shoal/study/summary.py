@@ -269,14 +269,15 @@ def check_missing_rows(ends: Mapping[SearchKey, Any], analysis: StudyAnalysis) -
     for goal in analysis.goals:
         for summary in goal.summaries:
             end = ends.get(summary.key)
-            for found in end["goals"] if end is not None else ():
-                if found["value"] == goal.goal.value and found.get("steps") != summary.steps:
-                    messages.append(
-                        f"{summary.key}: rows are missing. The runner found {found.get('steps')} "
-                        f"steps to {goal.goal.value:g}, but the stored rows give {summary.steps}. "
-                        f"Restore rows/ from a backup, or remove searches/{summary.key} and run the "
-                        "study again."
-                    )
+            if end is not None:
+                for found in end["goals"]:
+                    if found["value"] == goal.goal.value and found.get("steps") != summary.steps:
+                        messages.append(
+                            f"{summary.key}: rows are missing. The runner found {found.get('steps')} "
+                            f"steps to {goal.goal.value:g}, but the stored rows give {summary.steps}. "
+                            f"Restore rows/ from a backup, or remove searches/{summary.key} and run the "
+                            "study again."
+                        )
     return messages
 
 

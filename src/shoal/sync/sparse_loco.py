@@ -151,8 +151,9 @@ class SparseLoCo(PeriodicRule[SparseLoCoState]):
         codec = self.create_codec(x.shape[1])
 
         def add_own(rows: Tensor, messages: Tensor | None, factor: float) -> Tensor:
-            for row, message in zip(rows, messages, strict=True) if messages is not None else ():
-                codec.add_to(row, message, factor)
+            if messages is not None:
+                for row, message in zip(rows, messages, strict=True):
+                    codec.add_to(row, message, factor)
             return rows
 
         update = add_own(x - state.center, state.outbox, -1)

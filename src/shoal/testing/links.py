@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from time import monotonic, sleep
 
+from shoal.distributed.control.base import SupervisorClient
 from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.quorum import name_group_quorum
 from shoal.errors import ResumableStop
@@ -101,7 +102,7 @@ class Board:
         return _SLOTS_AT + 8 * (_FIELDS * slot + field)
 
 
-class BoardLink:
+class BoardLink(SupervisorClient):
     """A worker's client of the fake supervisor.
 
     Args:

@@ -233,8 +233,9 @@ class OptimizerSpec:
             raise UsageError(
                 f"{self.name} returned {type(optimizer).__name__}. Name a torch.optim.Optimizer."
             )
-        for group in optimizer.param_groups if self.groups else ():
-            group["lr"] *= group.get("lr_factor", 1.0)
+        if self.groups:
+            for group in optimizer.param_groups:
+                group["lr"] *= group.get("lr_factor", 1.0)
         return optimizer
 
     def _assign(self, named: Mapping[str, Tensor]) -> list[dict[str, Any]]:

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from shoal.distributed.base import Position
+from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.elastic import peers, rendezvous, timeouts, world
 
 NEW = Position(-1, "")
@@ -59,9 +60,9 @@ class FakePeers:
             name="w0",
             advertise="host",
             token="secret",
-            shard=shard,
-            replica_size=replica_size,
-            min_workers=min_workers,
+            state=SupervisorState(shard=shard, replica_size=replica_size, min_workers=min_workers),
+            start_rank=None,
+            needs_rank_zero=False,
             ready=Mock(),
             announce=Mock(),
             event=self.events.append,

@@ -1,16 +1,19 @@
 """What the rendezvous makes of each quorum."""
 
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from unittest.mock import Mock
 
 import pytest
 
+from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.elastic import peers, rendezvous
 from shoal.distributed.elastic.peers import RendezvousError
+from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import PlannedRestart, ResumableStop, UsageError
-from tests.distributed.elastic.fake_peers import LATER, NEW, NOW, FakePeers
+from tests.distributed.elastic.fake_peers import LATER, NEW, NOW, TIMING, FakePeers
 
 JOINER = {"position": NEW, "last": "", "active": "", "shrink_only": False}
 PAIR = {"w1": {}}
@@ -143,9 +146,9 @@ def test_a_busy_peer_does_not_prolong_the_wait_for_the_minimum(make):
 
 def test_the_supervisor_can_lower_the_minimum_and_raise_it(make):
     fleet = make(min_workers=3).start(3)
-    fleet.link.min_workers = 2
+    fleet.link.state = SupervisorState(min_workers=2)
     assert renew(fleet, {}, PAIR) == "w0 w1"
-    fleet.link.min_workers = 4
+    fleet.link.state = SupervisorState(min_workers=4)
     assert fleet.rendezvous.required_workers == 4
 
 
@@ -421,8 +424,9 @@ def test_a_run_has_its_state_before_its_first_commit(make):
 
 def test_a_link_without_a_minimum_lowers_none(make):
     fleet = make(min_workers=2)
-    del fleet.link.min_workers
-    assert fleet.rendezvous.required_workers == 2
+    fleet.link.state = SupervisorState()
+    with closing(Rendezvous(fleet.link, TIMING, "cpu", 2, lambda: False)) as rendezvous:
+        assert rendezvous.required_workers == 2
 
 
 @pytest.mark.parametrize("is_trained", [False, True])

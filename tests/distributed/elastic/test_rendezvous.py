@@ -12,6 +12,7 @@ from time import sleep
 import pytest
 import torch
 
+from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.elastic import rendezvous
 from shoal.distributed.elastic.peers import RendezvousError
 from shoal.distributed.elastic.quorum import QuorumRequest
@@ -169,10 +170,13 @@ def test_final_error_names_a_lasting_failure(enter, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_a_stopping_run_does_not_wait_for_its_minimum(enter, is_stopping: bool) -> None:
+def test_a_stopping_run_does_not_wait_for_its_minimum(
+    enter, is_stopping: bool, monkeypatch
+) -> None:
     world = enter()
     world.start_step()
-    world.link.leave_requested, world.link.is_stopping = lambda: True, is_stopping
+    world.link.leave_requested = lambda: True
+    monkeypatch.setattr(type(world.link), "state", SupervisorState(is_stopping=is_stopping))
     flags = torch.zeros(world.flag_slots)
     world.write_flags(flags)
     world.finish_step(flags)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from shoal.distributed.elastic import timeouts
@@ -112,9 +110,9 @@ def test_deadline_restarts_while_extended(clock: Clock) -> None:
 def test_timeouts_follow_the_options_the_fleet_and_the_state() -> None:
     options = parse_timeouts(["heartbeat=3", "connect=7", "heal=100"]) | {"join": 45.0}
     timing = ElasticTimeouts().with_options(options)
-    assert timing.for_fleet(SimpleNamespace(timeout_scale=1)) == timing
+    assert timing.for_fleet(1) == timing
     assert timing.quorum_request_seconds > 45, "a repeated request restarts the join timeout"
-    large = timing.for_state(10**10).for_fleet(SimpleNamespace(timeout_scale=8))
+    large = timing.for_state(10**10).for_fleet(8)
     assert (large.heartbeat_seconds, large.heartbeat_timeout_seconds) == (4, 24)
     assert (large.form_seconds, large.heal_seconds) == (56, 1100)
 

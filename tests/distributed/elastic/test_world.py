@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.testing.links import Board
@@ -734,7 +735,7 @@ def test_workers_may_break_at_different_steps_despite_the_minimum(fleet: Fleet) 
 @pytest.mark.parametrize(("own", "at_start", "required"), [(4, 1, 4), (4, 4, 2)])
 def test_only_the_runs_minimum_follows_the_supervisor(own, at_start, required) -> None:
     link = SimpleNamespace(name="w0", quorum="q", advertise="127.0.0.1", token="t")
-    link.min_workers = at_start
+    link.state = SupervisorState(min_workers=at_start)
     with closing(Rendezvous(link, ElasticTimeouts(), "cpu", own, lambda: False)) as rendezvous:
-        link.min_workers = 2
+        link.state = SupervisorState(min_workers=2)
         assert rendezvous.required_workers == required

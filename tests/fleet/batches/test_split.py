@@ -258,7 +258,7 @@ def test_a_leave_waits_for_the_update_of_an_accumulation(exchange, caplog):
 @pytest.mark.parametrize("is_stop", [False, True])
 def test_a_stop_and_an_overdue_leave_do_not_wait(is_stop, monkeypatch):
     if not is_stop:
-        monkeypatch.setattr("shoal.fleet.step.executor._MAX_LEAVE_DELAY_SECONDS", 0.0)
+        monkeypatch.setattr("shoal.fleet.step.exchange._MAX_LEAVE_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(ThreadWorld, "is_run_stopping", is_stop, raising=False)
     wants_to_leave = property(lambda world: world._is_leaving)
     monkeypatch.setattr(ThreadWorld, "wants_to_leave", wants_to_leave, raising=False)

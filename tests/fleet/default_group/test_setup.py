@@ -18,6 +18,7 @@ class Run:
 
     def __init__(self, *names):
         self.names = list(names)
+        self.size = self.table = self
         self.exchange = SetupExchange(self)
 
     @property
@@ -69,8 +70,8 @@ def test_a_replacement_gets_the_rank_of_a_worker_that_is_still_leaving():
     registry = WorkerRegistry(start=2)
     exchange = SetupExchange(registry)
     assert [exchange.position(registry.add().name)[0] for _ in "ab"] == [0, 1]
-    registry.request_leave("w0")
-    registry.grow(1)
+    registry.size.request_leave("w0")
+    registry.size.grow(1)
     assert exchange.position(registry.add().name) == exchange.position("w0") == (0, 2)
 
 
@@ -83,5 +84,5 @@ def test_rank_zero_stays_on_the_first_machine_and_a_resize_removes_the_last_rank
     assert [exchange.position(registry.add(host).name)[0] for host in ("other", "")] == [1, 0]
     assert assign_ranks({m.name: m.start_rank for m in registry.active()}) == ["w3", "w1", "x2"]
     for size, names in (2, ["w1", "w3"]), (1, ["w3"]):
-        registry.resize(size)
+        registry.size.resize(size)
         assert [m.name for m in registry.active()] == names

@@ -28,6 +28,7 @@ class Run:
         self.names = [f"w{rank}" for rank in range(size)]
         self.expected_local = self.started = size
         self.past_setup = set()
+        self.size = self.table = self
         self.exchange = SetupExchange(self)
         self.thread = threading.local()
 

@@ -165,7 +165,7 @@ def test_the_pace_includes_accumulated_and_deferred_steps(has_clock, final, capl
     session, decay, check = watch(60, max_steps=60)
     clock = session.executor.rates.clock = SchedulerClock([decay] * has_clock, 5)
     check.advice = "Plan it again."
-    check.list_lines = lambda: ["train.py:7"]
+    check._list_lines = lambda: ["train.py:7"]
     for _ in range(2):
         check(commit(session, is_accumulated=True))
         step = commit(session, steps=2)

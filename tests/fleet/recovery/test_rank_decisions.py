@@ -67,7 +67,7 @@ class Worker:
         )
         self.rollback = SimpleNamespace(is_pending=False)
         self.store = FakeStore()
-        world = SimpleNamespace(rank_store=self.store) if has_store else object()
+        world = SimpleNamespace(rank_store=self.store if has_store else None)
         self.state = RankState(
             self.worker_state, self.rollback, world, is_in_lockstep=is_in_lockstep
         )

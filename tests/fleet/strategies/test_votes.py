@@ -12,7 +12,9 @@ import shoal
 from shoal.distributed.base import Membership
 from shoal.errors import ExchangeFailed
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.step.executor import StepExecutor
+from shoal.fleet.sharding.model import ShardedModel
+from shoal.fleet.step.exchange import GradientExchange
+from shoal.fleet.step.header import StepHeader
 from shoal.fleet.sync.groups import broadcast
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 
@@ -169,12 +171,13 @@ def test_a_group_takes_the_result_of_its_round_only_after_a_vote(monkeypatch, si
 def test_shards_vote_on_an_ordinary_step_and_compare_its_passes(
     replica_size, can_commit, checksums
 ):
-    executor, sent = Mock(replica_size=replica_size), []
-    executor._attempt.sums = [0.0] * 64
-    executor.sharded.usage.checksum = 7
-    executor.sharded.collectives.vote = sent.append
-    assert StepExecutor._vote_on_step(executor, can_commit)
-    assert sent == checksums
+    sent = []
+    collectives = Mock(shard=0, replica_size=replica_size, vote=sent.append)
+    replica = ShardedModel(torch.nn.Identity(), collectives, lambda _: None)
+    replica.usage.checksum = 7
+    attempt = Mock(sums=StepHeader())
+    GradientExchange.vote(Mock(_replica=replica), attempt, can_commit=can_commit)
+    assert attempt.sums is not None and sent == checksums
 
 
 def test_the_shards_vote_decides_a_collective_between_steps():

@@ -1,4 +1,7 @@
-"""What the scripts of the runs that 0.5.0 and 0.6.0 stored have in common."""
+"""What the scripts of the runs that 0.5.0 and 0.6.0 stored have in common.
+
+Their stored variables name this module, so it keeps its name.
+"""
 
 import contextlib
 import json

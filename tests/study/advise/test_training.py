@@ -132,8 +132,8 @@ def test_release_includes_remote_workers_and_respects_the_minimum():
     registry = WorkerRegistry(start=3, minimum=2)
     for host in ("", "", "", "other"):
         registry.add(host)
-    assert [registry.release(most) for most in (9, 1, 1)] == [[], ["w2", "x3"], []]
-    assert registry.target_local == 2
+    assert [registry.size.release(most) for most in (9, 1, 1)] == [[], ["w2", "x3"], []]
+    assert registry.size.target_local == 2
 
 
 @pytest.mark.parametrize(

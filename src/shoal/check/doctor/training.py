@@ -355,9 +355,10 @@ def scaling_checks(config: Config) -> Iterator[Check]:
             rule="The global batch changes with the fleet size, but the learning rate does not",
             fix="Use scaling=shoal.scaling.Dynamic(reference_batch=...), or --batch-policy split:N",
         )
-    for entry in () if is_held else outlook(config):
-        if text := check_range(rule, entry.global_batch):
-            yield from_message(f"range, {entry.workers} workers", "warn", text)
+    if not is_held:
+        for entry in outlook(config):
+            if text := check_range(rule, entry.global_batch):
+                yield from_message(f"range, {entry.workers} workers", "warn", text)
     for key in ("lr", "lr_target"):
         if isinstance(rate := config.get(key), int | float) and not 0 <= rate < math.inf:
             yield Check(

@@ -170,17 +170,18 @@ def parse_sync(text: str) -> tuple[str, dict[str, str]]:
     if name not in SYNC_RULES:
         raise UsageError(f"--sync {given} is no rule. {suggest(name, SYNC_RULES)}")
     settings: dict[str, str] = {}
-    for item in rest.split(",") if colon else ():
-        key, _, value = (part.strip() for part in item.partition("="))
-        key = key.replace("-", "_")
-        if not key or not value:
-            raise UsageError(
-                f"--sync {text} is invalid. After the colon, give KEY=VALUE with commas between them, "
-                "as in leader:sync_every=32,trigger=background."
-            )
-        if key in settings:
-            raise UsageError(f"--sync {text} gives {key} twice. Omit one of them.")
-        settings[key] = value
+    if colon:
+        for item in rest.split(","):
+            key, _, value = (part.strip() for part in item.partition("="))
+            key = key.replace("-", "_")
+            if not key or not value:
+                raise UsageError(
+                    f"--sync {text} is invalid. After the colon, give KEY=VALUE with commas between them, "
+                    "as in leader:sync_every=32,trigger=background."
+                )
+            if key in settings:
+                raise UsageError(f"--sync {text} gives {key} twice. Omit one of them.")
+            settings[key] = value
     return name, settings
 
 

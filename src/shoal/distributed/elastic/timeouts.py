@@ -157,11 +157,11 @@ class ElasticTimeouts:
         seconds = state_bytes / _TRANSFER_BYTES_PER_SECOND
         return replace(self, heal_seconds=self.heal_seconds + seconds)
 
-    def for_fleet(self, link: object) -> ElasticTimeouts:
-        """Apply the current ``timeout_scale`` and ``replacement_seconds`` of a supervisor client, if any."""
-        scale = getattr(link, "timeout_scale", 1)
-        seconds = getattr(link, "replacement_seconds", 0.0)
-        return self if scale == 1 and not seconds else _scaled(self, scale, seconds)
+    def for_fleet(self, scale: int, replacement_seconds: float = 0.0) -> ElasticTimeouts:
+        """Apply the supervisor's factor for the fleet's size, and its allowance for a long set-up."""
+        if scale == 1 and not replacement_seconds:
+            return self
+        return _scaled(self, scale, replacement_seconds)
 
 
 @functools.cache

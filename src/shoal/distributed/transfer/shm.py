@@ -25,12 +25,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from shoal._support.locks import release_lock, try_lock
 from shoal.distributed.transfer.leftovers import FOLDER, PREFIX, new_name
 from shoal.distributed.transfer.serialization import DTYPES, SharedLocation, TensorBytes
 
@@ -237,11 +238,7 @@ class _PoolFile:
 
     def lock(self) -> bool:
         """Take the exclusive lock. Return False if the file has readers."""
-        try:
-            _flock(self._descriptor, "exclusive")
-        except BlockingIOError:
-            return False
-        return True
+        return try_lock(self._descriptor)
 
     def write(self, tensor: Tensor) -> SharedTensorHandle:
         """Copy a tensor into the locked file, and unlock it."""
@@ -254,7 +251,7 @@ class _PoolFile:
             generation = secrets.token_bytes(_GENERATION_BYTES)
             self._memory[:_GENERATION_BYTES] = generation
         finally:
-            _flock(self._descriptor, "unlock")
+            release_lock(self._descriptor)
         return SharedTensorHandle(
             boot=boot_identity(),
             name=self.name,
@@ -277,7 +274,8 @@ def map_shared_tensor(handle: SharedTensorHandle) -> Tensor:
     length = _HEAD_BYTES + handle.length_bytes
     descriptor = open_shared_file(handle.boot, handle.name, length)
     try:
-        _flock(descriptor, "shared")
+        if not try_lock(descriptor, shared=True):
+            raise BlockingIOError(f"{handle.name} is being overwritten.")
         if os.pread(descriptor, _GENERATION_BYTES, 0).hex() != handle.generation:
             raise OSError(f"{handle.name} has been overwritten.")
         # torch needs writable memory. A private mapping copies a page only if it is written.
@@ -295,12 +293,5 @@ def map_shared_tensor(handle: SharedTensorHandle) -> Tensor:
 def _unlock(descriptor: int, owner: int) -> None:
     # Forked children share the lock, so closing is not enough and only the owner may unlock.
     if os.getpid() == owner:
-        _flock(descriptor, "unlock")
+        release_lock(descriptor)
         os.close(descriptor)
-
-
-def _flock(descriptor: int, mode: Literal["exclusive", "shared", "unlock"]) -> None:
-    import fcntl  # Missing on Windows, which has no /dev/shm either.
-
-    operations = {"exclusive": fcntl.LOCK_EX, "shared": fcntl.LOCK_SH, "unlock": fcntl.LOCK_UN}
-    fcntl.flock(descriptor, operations[mode] | fcntl.LOCK_NB)

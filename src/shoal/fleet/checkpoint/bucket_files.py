@@ -52,9 +52,10 @@ def keeping_changes(directory: Path) -> Iterator[None]:
 
     def list_versions() -> set[tuple[Path, int]]:
         found = set()
-        for file in directory.rglob("*") if worker_env.bucket_url else ():
-            with contextlib.suppress(OSError):
-                found.add((file, file.stat().st_mtime_ns))
+        if worker_env.bucket_url:
+            for file in directory.rglob("*"):
+                with contextlib.suppress(OSError):
+                    found.add((file, file.stat().st_mtime_ns))
         return found
 
     before = list_versions()

@@ -222,7 +222,8 @@ class Checkpointer:
             yield
         except BaseException:
             # The script may catch an interrupt, and change the tensors that are being written.
-            self._is_abandoned |= is_live and self._is_awaited
+            if is_live and self._is_awaited:
+                self._is_abandoned = True
             raise
 
     def _begin(
@@ -244,7 +245,9 @@ class Checkpointer:
         is_large = sum(t.nbytes for t in list_tensors(tree)) >= LARGE_STATE_BYTES
         tree = self._frozen.mark(tree, is_awaited=wait)
         self._throttle = CpuThrottle(spent_seconds=time.thread_time() - started)
-        if wait or not is_large:
+        if (
+            wait or not is_large
+        ):  # The limit only keeps a long write from slowing the steps beside it.
             self._throttle.lifted.set()
         self._is_abandoned = False
         self._is_awaited = wait

@@ -209,10 +209,11 @@ def write_checkpoint(
         files[name] = _write_file(store, f"{draft.name}/{name}", content)
     manifest = {"format": _FROZEN_FORMAT if frozen else 1, "files": dict(sorted(files.items()))}
     (draft / MANIFEST).write_text(json.dumps(manifest, indent=1))
-    for path in () if is_provisional else (*draft.iterdir(), draft):
-        sync_path(path)
-        note_progress()
-        pause()
+    if not is_provisional:
+        for path in (*draft.iterdir(), draft):
+            sync_path(path)
+            note_progress()
+            pause()
 
 
 def _divide_tensors(tensors: Mapping[str, Tensor], count: int) -> list[dict[str, Tensor]]:

@@ -7,7 +7,7 @@ import logging
 from shoal._support.worker_env import worker_env
 from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.attempt import CommittedStep
 
 _log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.scaling import Unscaled
 
 _log = logging.getLogger(__name__)

@@ -23,7 +23,7 @@ class SplitNote:
         if 0 not in plan.membership.ranks:
             return
         samples, workers = source.batching.pass_samples, plan.membership.workers
-        fewest = max(getattr(session.world, "min_workers", workers), session.executor.replica_size)
+        fewest = max(session.world.min_workers or workers, session.executor.replica_size)
         now, largest = math.ceil(samples / workers), math.ceil(samples / fewest)
         text = f"The global batch stays {plan.global_batch}. A worker's batch has {now} samples"
         if fewest < workers:

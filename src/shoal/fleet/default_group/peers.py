@@ -155,17 +155,14 @@ class FleetPeers:
         self.on_size_read: Callable[[], None] = lambda: None
         self.stored_values = StoredValueCheck()
         self._required_token: str | None = None
-        self.replica_exchanges = (
-            0  # The script's calls between steps that :meth:`run_exchange` has made.
-        )
+        # The script's calls between steps that :meth:`run_exchange` has made.
+        self.replica_exchanges = 0
 
     def enable(self) -> None:
         """Make room for the script's collectives in every step. All workers must do so."""
         executor = self.session.executor
         if executor.collectives is None and not self.session.steps.are_local:
-            executor.add_collectives(
-                StepCollectives(executor.world, self.session.device, executor.on_wait)
-            )
+            executor.enable_collectives(self.session.device)
         self.session.worker_state.settings[_IS_ENABLED] = True
 
     @property

@@ -81,17 +81,18 @@ class MetricMerger:
         self.reset()
         for index, metric in enumerate(self._modules()):
             parts = [state[index] for state in states if state[index] is not None]
-            for name, reduce in metric._reductions.items() if parts else ():
-                values = [part[name] for part in parts]
-                if isinstance(values[0], Tensor) and is_merged:
-                    setattr(metric, name, values[0].to(metric.device))
-                elif isinstance(values[0], Tensor):
-                    merged = torch.stack(values).to(metric.device)
-                    setattr(metric, name, merged if reduce is None else reduce(merged))
-                else:
-                    items = [item for value in values for item in value]
-                    moved = [i.to(metric.device) if isinstance(i, Tensor) else i for i in items]
-                    setattr(metric, name, moved)
+            if parts:
+                for name, reduce in metric._reductions.items():
+                    values = [part[name] for part in parts]
+                    if isinstance(values[0], Tensor) and is_merged:
+                        setattr(metric, name, values[0].to(metric.device))
+                    elif isinstance(values[0], Tensor):
+                        merged = torch.stack(values).to(metric.device)
+                        setattr(metric, name, merged if reduce is None else reduce(merged))
+                    else:
+                        items = [item for value in values for item in value]
+                        moved = [i.to(metric.device) if isinstance(i, Tensor) else i for i in items]
+                        setattr(metric, name, moved)
             metric._update_count = len(parts)
 
     def merge(self, states: Sequence[Sequence[Any]]) -> dict[str, Any]:

@@ -230,12 +230,13 @@ class ManagedOptimizer:
     def match_removals(self, saved: Mapping[str, Any]) -> None:
         """Take out the parameters that the run has taken out of its groups, as some freezing code does."""
         removed = set(saved.get(_REMOVED, ()))
-        for group in self._optimizer.param_groups if removed else ():
-            is_kept = [self.names.get(p) not in removed for p in group["params"]]
-            for parameter in set(group["params"]) - set(compress(group["params"], is_kept)):
-                self._optimizer.state.pop(parameter, None)
-            for key in {"params", "param_names"} & group.keys():
-                group[key] = list(compress(group[key], is_kept))
+        if removed:
+            for group in self._optimizer.param_groups:
+                is_kept = [self.names.get(p) not in removed for p in group["params"]]
+                for parameter in set(group["params"]) - set(compress(group["params"], is_kept)):
+                    self._optimizer.state.pop(parameter, None)
+                for key in {"params", "param_names"} & group.keys():
+                    group[key] = list(compress(group[key], is_kept))
 
     def fill_omitted_state(self, saved: dict[str, Any]) -> None:
         """Make a worker keep its own moments when it loads ``saved``, if that has none."""

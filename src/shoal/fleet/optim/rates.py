@@ -78,14 +78,16 @@ class LearningRates:
     def configure(
         self,
         handles: Sequence[Optimizer],
-        schedulers: Sequence[Any] | None,
+        schedulers: Sequence[Any],
         reference_batch: int,
-        model: object = None,
+        model: object,
+        *,
+        is_user_owned: bool,
     ) -> None:
         """Set the optimizers and wrappers that the script holds, and the schedulers that shoal steps."""
         self.finder.handles = list_wrapped(handles)
         self.finder.model = model
-        if schedulers is not None:
+        if is_user_owned:
             self._hand_over()
         if schedulers:
             self.clock = SchedulerClock(schedulers, reference_batch)

@@ -35,10 +35,10 @@ class RateScaling:
         has_reported_change: The run has warned that its batch changes while its rate does not.
     """
 
-    def __init__(self, rule: Rule[Any]) -> None:
+    def __init__(self, rule: Rule[Any], first_step: FirstStep | None = None) -> None:
         self.rule = rule
         self.state: Any = None
-        self.first_step: FirstStep | None = None
+        self.first_step = first_step
         self.is_imposed = False
         self.takes_first_batch = False
         self.sees_accumulation = True

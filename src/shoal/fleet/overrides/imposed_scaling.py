@@ -22,7 +22,7 @@ from shoal.fleet.optim.optimizer import has_step_hooks
 from shoal.fleet.optim.rates import write_rate
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.parts import Part
-from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.scaling import Dynamic, Linear, Rule, SquareRoot, Unscaled, by_name
 from shoal.scaling.base import SGD_FAMILY, optimizer_kind
 
@@ -58,8 +58,9 @@ class ImposedScaling:
         self.rule = by_name(name, reference_batch=self.reference_batch or 1)
         if self.is_off:
             self.rule = Unscaled()
-        for optimizer in () if self.is_off else optimizers:
-            self._check(optimizer)
+        else:
+            for optimizer in optimizers:
+                self._check(optimizer)
 
     @property
     def is_off(self) -> bool:

@@ -20,8 +20,8 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.optim.combined import split
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.batch_policy import Advised, BatchPolicy
-from shoal.fleet.step.executor import CommittedStep
 from shoal.scaling.base import SGD_FAMILY, optimizer_kind
 from shoal.scaling.measured import ADVICE_FILE, Measured, TrainingAdvice
 from shoal.scaling.recorded import RecordedSchedule, Settings, list_default_lrs
@@ -171,13 +171,14 @@ def resolve_advice(
         "momentum": group.get("momentum", 0.0),
     }
     expected = ({"momentum": 0.0} if "name" in advised else {}) | advised
-    for key, value in given.items() if rule.has_advised_reference else ():
-        if not math.isclose(value, expected.get(key, value), rel_tol=0.01):
-            _log.warning(
-                "The optimizer has %s=%g, so the run will not use the measured learning rates. The "
-                "study advises %s=%.4g.",
-                *(key, value, key, expected[key]),
-            )
+    if rule.has_advised_reference:
+        for key, value in given.items():
+            if not math.isclose(value, expected.get(key, value), rel_tol=0.01):
+                _log.warning(
+                    "The optimizer has %s=%g, so the run will not use the measured learning rates. The "
+                    "study advises %s=%.4g.",
+                    *(key, value, key, expected[key]),
+                )
     return rule
 
 

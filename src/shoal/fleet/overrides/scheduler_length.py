@@ -22,7 +22,7 @@ from shoal.fleet.optim.schedulers import SchedulerClock
 from shoal.fleet.overrides.scheduler_limit import limit_steps, remove_limit
 from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 
 _log = logging.getLogger(__name__)
@@ -212,17 +212,19 @@ class ScheduleLengthCheck:
     rate or a warm-up fits any run, so the warning needs a rate that follows the count late in the run. A
     ``LambdaLR``'s functions show that at once. Any other scheduler shows it when it lowers the rate.
 
+    Args:
+        list_lines: returns where the script has read its loader's length before training.
+
     Attributes:
         is_measurable: whether a scheduler's last step shows its pace. An adapter sets it.
         advice: replaces the arguments of ``shoal.init`` in a warning, since an adapter takes none.
-        list_lines: returns where the script has read its loader's length before training.
     """
 
-    def __init__(self, session: WorkerSession) -> None:
+    def __init__(self, session: WorkerSession, list_lines: Callable[[], list[str]] = list) -> None:
         self._session = session
         self.is_measurable: Callable[[Any], bool] = lambda scheduler: True
         self.advice = ""
-        self.list_lines: Callable[[], list[str]] = list
+        self._list_lines = list_lines
         # Weak, because the script may replace a scheduler, which must then disappear.
         self._decays: WeakKeyDictionary[Any, int] | None = None
         # Those without a length that do not fit the run, with their planned steps, problem and last rate.
@@ -392,7 +394,7 @@ class ScheduleLengthCheck:
             )
             if not self.advice and (hold := self._name_hold_option(plan)):
                 advice += f" Or hold the batch with {hold}."
-            if lines := self.list_lines():
+            if lines := self._list_lines():
                 problem += f". The script read len(loader) at {', '.join(lines)}"
             advice = advise(
                 advice, "Keep the global batch and the length that the tool has planned for."

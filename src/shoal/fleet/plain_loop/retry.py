@@ -28,7 +28,7 @@ def can_retry_in_place(loop: TrainingLoop, step: TrainingStep) -> bool:
     executor = session.executor
     workers = step.plan.membership.workers
     return (
-        getattr(session.world, "min_workers", 1) >= workers > 1
+        (session.world.min_workers or 1) >= workers > 1
         and set(step.plan.all_shares) == {1}
         and not executor.retains_graph
         and not executor.depends_on_peers

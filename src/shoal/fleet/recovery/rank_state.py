@@ -39,6 +39,7 @@ from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal._support.trees import read_bytes
 from shoal.distributed.base import Membership, World
+from shoal.distributed.custom_world import name_world
 from shoal.distributed.rank_store import BATCHES_END, RankRecord, RankStore, Stamp, take_records
 from shoal.distributed.transfer.serialization import (
     allocate_tensors,
@@ -207,7 +208,7 @@ class RankState:
     @property
     def _store(self) -> RankStore:
         """A world may create its store when it connects, and a custom one has none."""
-        return getattr(self._world, "rank_store", None) or self._local_store
+        return self._world.rank_store or self._local_store
 
     @property
     def _is_in_use(self) -> bool:
@@ -401,7 +402,7 @@ class RankState:
         if names and has_peers and self._store is self._local_store:
             _log.warning(
                 "%s has no rank_store, so only the checkpoint's writer keeps its own value of %s.",
-                type(self._world).__name__,
+                name_world(self._world),
                 ", ".join(map(repr, names)),
             )
 

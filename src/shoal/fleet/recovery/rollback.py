@@ -210,7 +210,7 @@ class Rollback:
         self._may_be_retried = False
         self._is_undoable = False
         self._script_parts: dict[str, Any] = {}
-        worker_state.executor.on_roll_back = self.undo_step
+        worker_state.executor.on_roll_back.append(self.undo_step)
         worker_state.executor.other_modules.on_first_call = self.copy_script_parts
 
     # Before every step
@@ -249,9 +249,10 @@ class Rollback:
 
     def note_early_changes(self) -> None:
         """Call this just before the update. A comparison waits for the device, so most steps make none."""
-        for name, copy in self._parameters.items() if self._is_review_due else ():
-            if name not in self._script_parts and not copy.is_whole and copy.has_changed:
-                self._changed_early.add(name)
+        if self._is_review_due:
+            for name, copy in self._parameters.items():
+                if name not in self._script_parts and not copy.is_whole and copy.has_changed:
+                    self._changed_early.add(name)
 
     def _copy_quickly(self, part: Part) -> None:
         if part.name in self._empty or part.name in self._large:
@@ -281,12 +282,13 @@ class Rollback:
             )
         for buffers in self._buffers:
             buffers.restore()
-        for name, parameters in self._parameters.items() if is_retried else ():
-            if parameters.is_whole:
-                parameters.restore()
-            elif parameters.has_changed:
-                self._changed_early.add(name)
-                self._warn_about_repeat(name, "has parameters that the step has changed")
+        if is_retried:
+            for name, parameters in self._parameters.items():
+                if parameters.is_whole:
+                    parameters.restore()
+                elif parameters.has_changed:
+                    self._changed_early.add(name)
+                    self._warn_about_repeat(name, "has parameters that the step has changed")
         if not (is_retried and self._is_undoable):
             return
         for name in self._large - self._script_parts.keys():

@@ -6,7 +6,7 @@ import logging
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -42,7 +42,6 @@ from shoal.fleet.state.weights import (
 )
 from shoal.fleet.state.wrapper_names import WrapperNames
 from shoal.fleet.step.buffers import RunningStatistics
-from shoal.fleet.step.device import LossScale
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.rank_buffers import RankBuffers
 
@@ -74,6 +73,25 @@ class CheckpointSource(Protocol):
         ...
 
 
+@dataclass(frozen=True, kw_only=True)
+class StateSettings:
+    """What decides how a worker's state starts and loads.
+
+    Attributes:
+        device: The worker's, to which the parts' GPU tensors return. FSDP may keep parameters on the host.
+        keeps_lr: Whether a resume keeps the run's base rates instead of taking the optimizer's.
+        given_seed: The seed that the run must have. With None, the worker that starts the run decides.
+        first_seed: The seed of an earlier start of the run, which may have left no checkpoint.
+        compared: The settings in which a joiner must equal its peers.
+    """
+
+    device: torch.device
+    keeps_lr: bool
+    given_seed: int | None
+    first_seed: int | None
+    compared: dict[str, Any]
+
+
 class WorkerState:
     """Implements :class:`shoal.distributed.base.StateHolder` over a model and its optimizer.
 
@@ -84,10 +102,7 @@ class WorkerState:
         base: The frozen weights that every start of the script loads, if an adapter declares any.
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
-        device: The worker's, to which the parts' GPU tensors return.
         explains_rates: Whether it is expected that the script's rates differ from the run's.
-        first_seed: The seed of an earlier start of the run, which may have left no checkpoint.
-        given_seed: The seed that the run must have. With None, the worker that starts the run decides.
         own_statistics: Those running statistics in shared parts that belong to this rank.
         parts: Everything but the progress, the model and the optimizer.
     """
@@ -99,9 +114,10 @@ class WorkerState:
         progress: TrainingProgress,
         evaluation: EvaluationState,
         checkpoints: CheckpointSource | None,
+        settings: StateSettings,
     ) -> None:
         self.executor = executor
-        self.device = executor.reducer.device
+        self.device = settings.device
         self.progress = progress
         self.evaluation = evaluation
         self.resumed_from = -1
@@ -109,11 +125,11 @@ class WorkerState:
         self.before_step: dict[str, Any] | None = None
         self._fleet_resumed_at = -1
         self._checkpoints = checkpoints
-        self.settings: dict[str, Any] = {}
-        self.keeps_lr = True
+        self.settings = dict(settings.compared)
+        self.keeps_lr = settings.keeps_lr
         self.explains_rates: Callable[[list[float], list[float]], bool] = lambda own, saved: False
-        self.given_seed: int | None = None
-        self.first_seed: int | None = None
+        self.given_seed = settings.given_seed
+        self.first_seed = settings.first_seed
         self._batching: dict[str, Any] | None = None
         self._peers_batching: dict[str, Any] | None = None
         self.attributes = ChangedAttributes()
@@ -511,7 +527,9 @@ class WorkerState:
         """
         if self.is_training:
             return
-        early, self._early_state, self.is_training = self._early_state, None, True
+        early = self._early_state
+        self._early_state = None
+        self.is_training = True
         for callback in self.on_training_begin:
             callback()
         self.attributes.watch_model(self._model.module)
@@ -579,17 +597,12 @@ class WorkerState:
             )
         except (ValueError, KeyError) as error:
             raise UsageError(f"The optimizer cannot load the run's state: {error}") from error
-        executor.split_state.has_collectives = state.get("optimizer_has_collectives")
         progress.load_state_dict(state["progress"])
         self.begun_epoch = state.get("begun_epoch", -1)
-        executor.scaling.load_state_dict(state["rule"], workers=progress.workers)
+        executor.load(state, from_peer=from_peer)
         self._adopt_base_lrs(
             state, known_groups, from_peer=from_peer, has_resumed_itself=has_resumed_itself
         )
-        if from_peer:
-            executor.reducer.layout = {i: tuple(s) for i, s in state["bucket_layout"].items()}
-        else:
-            executor.reducer.reset_layout(also=list(state.get("bucket_layout", ())))
         if self.is_training and from_peer:
             self._model.initially_trainable = state["initially_trainable"]
             self._model.set_trainable(state["trainable"])
@@ -608,8 +621,6 @@ class WorkerState:
         self.evaluation.load_state_dict(state["evaluation"])
         with self._keeping_own_buffers(has_own=has_own_buffers):
             self.parts.load(_read_parts(state), are_initial=is_initial and self.begun_epoch < 0)
-        if executor.loss_scale is not None and state.get("loss_scale"):
-            executor.loss_scale = LossScale(**state["loss_scale"])
 
     def _match_wrappers(self, state: Any) -> Any:
         """Return the state with the names that its tensors and modules have in this worker's model."""
@@ -630,7 +641,7 @@ class WorkerState:
         An average of the model copies those statistics, but its weights stay equal on all ranks.
         """
         executor = self.executor
-        executor.keeps_own_buffers = True
+        executor.buffer_sync.give_to_ranks()
         self.register(_BUFFERS, RankBuffers(executor.norm, executor.buffers), per_rank=True)
         self.parts.on_added.append(self._give_statistics_to_ranks)
 
@@ -654,7 +665,7 @@ class WorkerState:
     @contextmanager
     def _keeping_own_buffers(self, *, has_own: bool = True) -> Iterator[None]:
         """Enclose the loading of shared state, which holds another rank's buffers."""
-        if not (has_own and self.executor.keeps_own_buffers):
+        if not (has_own and self.executor.buffer_sync.are_per_rank):
             yield
             return
         saved = [(each, each.copy_values()) for each in self.own_statistics]

@@ -8,7 +8,6 @@ from shoal.fleet.batches.growth import BatchGrowth, SquareRootSchedule
 from shoal.fleet.recovery.worker_state import WorkerState
 from shoal.fleet.session.epochs import EpochTracker
 from shoal.fleet.step.plan import StepPlan
-from shoal.scaling.learning_rate import LearningRate
 from shoal.scaling.schedules import Schedule
 
 
@@ -101,7 +100,11 @@ class RunLength:
                 f"The {self._executor.rule.name} scaling rule counts its warm-up in epochs, whose length "
                 "a stream or batch sampler does not fix. Use another scaling rule."
             )
-        if self._executor.rate is None and self.max_steps is None and not source.ends_early:
+        if (
+            not self._executor.update.has_schedule
+            and self.max_steps is None
+            and not source.ends_early
+        ):
             length = source.length
             by_epochs = None
             if self.max_epochs and length:
@@ -123,11 +126,11 @@ class RunLength:
             self._total_samples = self._progress.cursor
 
     def _set_total_samples(self, total: int | None) -> None:
-        if self._executor.rate is None or total != self._total_samples:
+        if not self._executor.update.has_schedule or total != self._total_samples:
             self._total_samples = total
             schedule = self.schedule if total is None else self.schedule.resolve(total)
             schedule(0.0)  # raises UsageError if it needs a length and the loop has none
-            self._executor.rate = LearningRate(rule=self._executor.rule, schedule=schedule)
+            self._executor.update.use_schedule(schedule)
 
     def follow_step(self, plan: StepPlan) -> None:
         """Convert a limit on the steps to samples, before the step that ``plan`` describes."""

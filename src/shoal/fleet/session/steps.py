@@ -2,21 +2,38 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from torch import Tensor
 
+from shoal._support.callbacks import Callbacks
 from shoal.data.spans import Span
 from shoal.fleet.recorder import RunRecorder, describe
 from shoal.fleet.recovery.worker_state import WorkerState
-from shoal.fleet.session.callbacks import Callbacks
 from shoal.fleet.session.epochs import EpochTracker
 from shoal.fleet.session.length import RunLength
 from shoal.fleet.session.member import Member
-from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
+
+
+class ScriptPlace(enum.Enum):
+    """Where the script is relative to its loop over the batches. Only :class:`StepTracker` changes it."""
+
+    OUTSIDE_BATCHES = enum.auto()
+    """In the set-up, in the code before or after an epoch's batches, or past the training."""
+    BETWEEN_STEPS = enum.auto()
+    """Waiting for its next batch. None of its code is under way, so the state is whole."""
+    IN_STEP = enum.auto()
+    """In a step's loop body, from the first batch until it asks for the next step. The commit is in between."""
+    AFTER_DEFERRED_STEP = enum.auto()
+    """Done with a batch under ``no_sync()``. The next batch continues the same attempt."""
+
+
+_INSIDE_STEP = (ScriptPlace.IN_STEP, ScriptPlace.AFTER_DEFERRED_STEP)
 
 
 class StepTracker:
@@ -26,7 +43,7 @@ class StepTracker:
         plan: the step that was opened last.
         upcoming: predicts the positions that this worker reads after a micro-batch of that step.
         last: the last step that this worker has committed.
-        in_step: the user's loop holds a step, from its first batch until it asks for the next step.
+        place: the script's.
         is_alone_in_failed_step: the rest of this loop body will be undone, and peers may not be running it.
         evaluations: evaluations since the last step.
         sampler_workers: those among which the script has split a sampler since the last step began, or 0.
@@ -55,7 +72,7 @@ class StepTracker:
         self.plan: StepPlan | None = None
         self.upcoming: Callable[[int], Iterable[Span]] = lambda _: ()
         self.last: CommittedStep | None = None
-        self.in_step = False
+        self.place = ScriptPlace.OUTSIDE_BATCHES
         self.is_alone_in_failed_step = False
         self.evaluations = 0
         self.sampler_workers = 0
@@ -63,6 +80,17 @@ class StepTracker:
         self.on_ranks_used: Final[Callbacks[[]]] = Callbacks()
         self.on_backward: Final[Callbacks[[Tensor]]] = Callbacks()
         self.on_body_end: Final[Callbacks[[]]] = Callbacks()
+
+    @property
+    def in_step(self) -> bool:
+        """Whether the user's loop holds a step, or has deferred one."""
+        return self.place in _INSIDE_STEP
+
+    def start_batches(self) -> None:
+        self.place = ScriptPlace.BETWEEN_STEPS
+
+    def end_batches(self) -> None:
+        self.place = ScriptPlace.OUTSIDE_BATCHES
 
     def open(self, plan: StepPlan, upcoming: Callable[[int], Iterable[Span]]) -> None:
         self.plan = plan
@@ -74,7 +102,8 @@ class StepTracker:
 
     def _recall_first_batch(self) -> None:
         """Up to 0.5, a checkpoint had only the number of workers."""
-        scaling, first = self._executor.scaling, self._executor.scaling.first_step
+        scaling = self._executor.scaling
+        first = scaling.first_step
         if first and first.global_batch is None and self._epochs.source and not self.are_local:
             scaling.commit_step(
                 self._epochs.source.batching.global_batch(first.workers), first.workers
@@ -85,6 +114,7 @@ class StepTracker:
         self.plan = plan
         self.upcoming = upcoming
         self._executor.continue_with(plan)
+        self.place = ScriptPlace.AFTER_DEFERRED_STEP
 
     @property
     def is_idle(self) -> bool:
@@ -96,8 +126,8 @@ class StepTracker:
         """Whether the open step's gradients have not been sent to any peer."""
         executor = self._executor
         if isinstance(executor, LocalStepExecutor):
-            return executor.reduce is None or not executor.launched
-        return self._member.is_alone or not executor.launched
+            return executor.reduce is None or not executor.is_launched
+        return self._member.is_alone or not executor.is_launched
 
     @property
     def is_between_sync_points(self) -> bool:
@@ -111,7 +141,7 @@ class StepTracker:
 
     def enter(self) -> None:
         """Hand the open step to the user's loop."""
-        self.in_step = True
+        self.place = ScriptPlace.IN_STEP
         self.on_ranks_used.call()
 
     def continue_failed(self, *, is_alone: bool) -> None:
@@ -121,12 +151,13 @@ class StepTracker:
     def exit(self) -> None:
         """Take the step back from the user's loop."""
         self.on_body_end.call()
-        self.in_step = False
+        if self.in_step:
+            self.place = ScriptPlace.BETWEEN_STEPS
         self.is_alone_in_failed_step = False
 
     def reenter(self) -> None:
-        """Give a failed step back to the user's loop, because it cannot be retried in place."""
-        self.in_step = True
+        """Return to the user's loop without a step boundary: with a failed step, or after a deferred one."""
+        self.place = ScriptPlace.IN_STEP
 
     def record_sampler(self, workers: int) -> None:
         """Note that the script has split a sampler among that many workers."""
@@ -156,12 +187,9 @@ class StepTracker:
         """Send this worker's progress and phase to the launcher."""
         total = self._length.estimate_samples()
         wanted = None
-        if (
-            self._length.growth is not None
-            and self._epochs.source is not None
-            and self.plan is not None
-        ):
-            wanted = self._length.growth.count_wanted_workers(self._epochs.source)
+        growth = self._length.growth
+        if growth is not None and self._epochs.source is not None and self.plan is not None:
+            wanted = growth.count_wanted_workers(self._epochs.source)
         self._recorder.update_status(
             self._progress,
             total_samples=total,

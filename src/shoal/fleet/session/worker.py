@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -9,8 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 import torch
 
+from shoal._support.callbacks import Callbacks
 from shoal._support.stand_ins import end_stand_ins
-from shoal.distributed.base import Membership, World, vote
+from shoal.distributed.base import Membership, World
 from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import PlannedRestart, ResumableStop, UsageError
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
@@ -19,7 +21,6 @@ from shoal.fleet.recovery.epoch_top import EpochTop
 from shoal.fleet.recovery.rank_state import RankState
 from shoal.fleet.recovery.rollback import Rollback
 from shoal.fleet.recovery.worker_state import WorkerState
-from shoal.fleet.session.callbacks import Callbacks
 from shoal.fleet.session.epochs import EpochTracker
 from shoal.fleet.session.length import RunLength
 from shoal.fleet.session.member import Lifecycle, Member
@@ -34,6 +35,17 @@ if TYPE_CHECKING:
 
 Collective = Literal["train", "evaluate", "output", "catch_up", "end", "open"]
 """What a collective is for. ``output`` exchanges an output model, and ``open`` joins any other kind."""
+
+
+class Communication(enum.Enum):
+    """Whether a worker's peers are where it expects them. Only then can it announce a leave."""
+
+    IDLE = enum.auto()
+    """Between two collectives."""
+    IN_COLLECTIVE = enum.auto()
+    """One has started and not ended. An exception that unwinds the script leaves the worker in this state."""
+    STOPPED = enum.auto()
+    """This worker has skipped a collective that its peers make, or its fleet is closed."""
 
 
 class WorkerSession:
@@ -56,8 +68,6 @@ class WorkerSession:
         length: when the run ends.
         steps: the open step, and the last committed one.
         saver: takes the state for checkpoints.
-        in_collective: a collective has started and not ended. If an exception unwinds the user's
-            loop at that point, the worker cannot leave gracefully.
         pending_error: describes an error that ended a collective on this worker alone.
     """
 
@@ -105,7 +115,7 @@ class WorkerSession:
             has_sync_rule=rounds is not None,
         )
         self.partial_results: Final = PartialResults(worker_state, self.steps)
-        self.in_collective = False
+        self._communication = Communication.IDLE
         self.pending_error = ""
         self.on_state_loaded: Final[Callbacks[[]]] = Callbacks()
         self.on_membership_change: Final[Callbacks[[]]] = Callbacks()
@@ -114,7 +124,6 @@ class WorkerSession:
         self._has_abandoned_epoch = False
         self._deferred_stop: ResumableStop | None = None
         self._before_quorum = self.progress.commits, self.progress.lineage
-        self.executor.on_wait = lambda waiting: recorder.phase("exchange" if waiting else "compute")
         if checkpoints is not None:
             checkpoints.on_event = partial(_record_checkpoint_event, recorder)
             checkpoints.long_operation = recorder.busy
@@ -122,6 +131,11 @@ class WorkerSession:
     @property
     def membership(self) -> Membership | None:
         return self.member.membership
+
+    @property
+    def can_communicate(self) -> bool:
+        """Whether this worker can start a collective that its peers will match, as a graceful leave needs."""
+        return self._communication is Communication.IDLE
 
     @property
     def has_left_with_replica(self) -> bool:
@@ -140,7 +154,7 @@ class WorkerSession:
         """Forget an interrupted loop. Only a worker without peers can."""
         self.end_loop()
         self.pending_error = ""
-        self.in_collective = False
+        self._communication = Communication.IDLE
         self.start_loop()
 
     def end_loop(self) -> None:
@@ -154,8 +168,7 @@ class WorkerSession:
     def abandon_epoch(self, leave: Callable[[], None]) -> None:
         """Run ``leave`` after an exception or ``break`` in an epoch's body.
 
-        The body may have done only half of its work, so a failed quorum writes no checkpoint. This can
-        run at interpreter exit, when ``contextlib`` may no longer work.
+        The body may have done only half of its work, so a failed quorum writes no checkpoint.
         """
         self._has_abandoned_epoch = True
         leave()
@@ -195,7 +208,7 @@ class WorkerSession:
             self.exit(checkpoint=is_boundary or not self.saver.may_have_swapped_weights)
         commits = self.progress.commits
         self._before_quorum = commits, self.progress.lineage
-        self.in_collective = True
+        self._communication = Communication.IN_COLLECTIVE
         self.recorder.phase("quorum")
         try:
             if self._deferred_stop is not None:
@@ -216,7 +229,7 @@ class WorkerSession:
         workers_before = progress.workers
         commits, lineage = self._before_quorum
         self.member.membership = membership
-        self.in_collective = False
+        self._communication = Communication.IDLE
         self.recorder.changes += self.world.take_changes()
         progress.workers = membership.workers
         if self.executor.replica_size > 1 and commits >= 0 and progress.lineage != lineage:
@@ -244,7 +257,7 @@ class WorkerSession:
 
     def checkpoint_before_stop(self) -> None:
         """Save this worker's state when it cannot continue. Any of its peers may be gone."""
-        self.in_collective = True
+        self.stop_communicating()
         if self.executor.sharded is not None and self.executor.sharded.collectives.is_spare:
             return
         if self.checkpoints is not None:
@@ -253,23 +266,23 @@ class WorkerSession:
 
     def enter_collective(self) -> None:
         """Start waiting for peers. The watchdog does not treat a waiting worker as hung."""
-        self.in_collective = True
+        self._communication = Communication.IN_COLLECTIVE
         self.recorder.phase("exchange")
 
     def exit_collective(self) -> None:
         """Stop waiting for peers. An exception must skip this call, so that no leave is attempted."""
-        self.in_collective = False
+        self._communication = Communication.IDLE
 
     def stop_communicating(self) -> None:
         """Rule out a graceful leave, because the peers are not where this worker would expect them."""
-        self.in_collective = True
+        self._communication = Communication.STOPPED
 
     def vote(self) -> None:
         """Raise ``ExchangeFailed`` unless all survivors commit the open collective, which is not a step."""
         if self.executor.sharded is not None:
             self.executor.sharded.collectives.vote()
         elif not self.member.is_alone:
-            vote(self.world)
+            self.world.vote()
 
     def end_collective(self, flags: torch.Tensor | None) -> None:
         """Commit a collective that is not a step. ``flags`` is None if it failed."""
@@ -277,7 +290,7 @@ class WorkerSession:
         self.world.finish_step(flags)
         if flags is not None:
             self.progress.commit(token=self.membership.token)
-        self.in_collective = False
+        self._communication = Communication.IDLE
 
     def fail(self, call: str, error: Exception) -> None:
         """Record an error that keeps this worker from a collective, and unblock its peers."""
@@ -314,7 +327,7 @@ class WorkerSession:
         # A sharded model cannot go on alone.
         if can_wait and self.executor.replica_size == 1 and self.saver.may_have_swapped_weights:
             self._deferred_stop = stop
-            self.in_collective = False
+            self._communication = Communication.IDLE
         return self._deferred_stop is stop
 
     def exit_if_all_left(self) -> None:

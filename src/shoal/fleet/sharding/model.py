@@ -9,7 +9,7 @@ runs to its end, and the exchange is repeated. The files that the script writes 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -31,7 +31,7 @@ from shoal.fleet.script.advice import advise
 from shoal.fleet.sharding.usage import ShardedUsage
 
 if TYPE_CHECKING:
-    from shoal.distributed.elastic.shard_collectives import ShardCollectives
+    from shoal.distributed.base import Sharding
 
 _log = logging.getLogger(__name__)
 
@@ -80,10 +80,13 @@ class ShardedModel:
         is_evaluating: Whether the script uses the model inside an exchange that is not a step.
         requires_gradient_sync: What the script has last told FSDP.
         is_updating: Whether ``optimizer.step()`` runs, which cannot be undone.
+        needs_every_pass: No backward pass can be skipped, since the replica waits for its collectives.
     """
 
+    needs_every_pass = True
+
     def __init__(
-        self, model: nn.Module, collectives: ShardCollectives, on_wait: Callable[[bool], None]
+        self, model: nn.Module, collectives: Sharding, on_wait: Callable[[bool], None]
     ) -> None:
         self.collectives = collectives
         self.shard = collectives.shard
@@ -125,8 +128,32 @@ class ShardedModel:
         """Return the gathered copies of the parameters, at which the autograd graph ends."""
         return [each for module in self._modules for each in list_unsharded_parameters(module)]
 
+    def begin_step(self) -> None:
+        self.usage.begin_step()
+
+    def fill_unused(self, is_wanted: bool) -> None:
+        """Say whether FSDP reduces zeros for a parameter that this worker has not used in the step."""
+        self.usage.fills_unused = is_wanted
+
+    @property
+    def fills_unused(self) -> bool:
+        return self.usage.fills_unused
+
+    @property
+    def used_parameters(self) -> Set[Tensor]:
+        """Those for which this worker has had a gradient of its own, and not only such zeros."""
+        return self.usage.used
+
+    def vote(self, *, can_commit: bool) -> None:
+        """Vote on a step. For one that commits, also check that the replica has run the same passes."""
+        self.collectives.vote(self.usage.checksum if can_commit else 0)
+
+    def reshard(self) -> None:
+        reshard_models()
+
     def end_backward(self, *, abort: bool) -> None:
         """Keep the replica from waiting for this worker's remaining passes."""
+        self._check_other_models()
         if not self.collectives.is_opened:
             with suppress(ExchangeFailed):  # The step's sums fail too.
                 self.collectives.open(is_step=True, cancel=abort)
@@ -187,7 +214,7 @@ class ShardedModel:
                 ),
             )
 
-    def check_other_models(self) -> None:
+    def _check_other_models(self) -> None:
         """Raise ``UsageError`` if the script trains something whose gradients nothing averages."""
         for name, parameter in self._ignored.items():
             if parameter.requires_grad:

@@ -76,8 +76,11 @@ class ModelState:
         weights.match_pruning(self.module, state["model"], keep=added)
         self._reshape_buffers(state)
         own, other = _list_shapes(self.module.state_dict()), _list_shapes(state["model"])
-        for name in sorted(own.keys() | other.keys()) if own != other else ():
-            check_unchanged(f"model's {name}", own.get(name, "missing"), other.get(name, "missing"))
+        if own != other:
+            for name in sorted(own.keys() | other.keys()):
+                check_unchanged(
+                    f"model's {name}", own.get(name, "missing"), other.get(name, "missing")
+                )
 
     def load_weights(
         self, state: Mapping[str, Any], *, with_nonpersistent: bool, is_initial: bool = False
@@ -134,9 +137,10 @@ class ModelState:
     def _reshape_buffers(self, state: Mapping[str, Any]) -> None:
         """Make room for the buffers that training has resized, here or in the saved state."""
         reshaped = {*state.get("reshaped_buffers", ()), *self._list_reshaped()}
-        for name, buffer in self.module.named_buffers() if reshaped else ():
-            if name in reshaped and name in state["model"]:
-                buffer.data = state["model"][name].to(buffer.device, copy=True)
+        if reshaped:
+            for name, buffer in self.module.named_buffers():
+                if name in reshaped and name in state["model"]:
+                    buffer.data = state["model"][name].to(buffer.device, copy=True)
 
 
 def rename_model_entries(state: Mapping[str, Any], names: WrapperNames) -> dict[str, Any]:

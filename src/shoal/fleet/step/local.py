@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from shoal.distributed.single import SingleWorld
+from shoal.fleet.optim.scaling import RateScaling
 from shoal.fleet.state.progress import TrainingProgress, extend_lineage
-from shoal.fleet.step.device import Download
-from shoal.fleet.step.executor import CommittedStep, StepExecutor
+from shoal.fleet.step.attempt import CommittedStep
+from shoal.fleet.step.executor import StepExecutor, StepSettings
 from shoal.fleet.step.plan import StepPlan
-from shoal.scaling.base import Rule
-from shoal.sync import AllReduce
+
+Reduction = Callable[[float, float], bool]
+"""Exchanges the gradients, given the step's loss and weight. It returns False to abort the step."""
 
 
 class LocalProgress:
@@ -55,13 +57,17 @@ class LocalProgress:
     def restart(self, token: str, nominal: int, leased: int = 0) -> None:
         """Restart the estimate after a sync point. ``leased`` caps it where an epoch may end early."""
         self._leased = leased
-        self.since, self.token, self.nominal, self._steps = 0, token, nominal, 0
+        self.token = token
+        self.nominal = nominal
+        self.since = 0
+        self._steps = 0
 
     def correct(self, drawn: int) -> None:
         """Correct the estimate with the total samples ``drawn``, without ever moving it back."""
         since = drawn - self._progress.cursor
         if since > 0 and self._steps:
-            self.since, self.nominal = max(self.since, since), round(since / self._steps)
+            self.since = max(self.since, since)
+            self.nominal = round(since / self._steps)
 
 
 class LocalStepExecutor(StepExecutor):
@@ -72,8 +78,7 @@ class LocalStepExecutor(StepExecutor):
     never for backward itself unless float16 needs its overflow check.
 
     Attributes:
-        reduce: If set, exchanges the gradients, given the step's loss and weight. It returns False
-            to abort the step.
+        reduce: That of the latest step, if the rule exchanges gradients.
         effective_batch: The samples behind a full update: this worker's, or with ``reduce`` all workers'.
     """
 
@@ -84,39 +89,51 @@ class LocalStepExecutor(StepExecutor):
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         *,
-        rule: Rule[Any],
+        scaling: RateScaling,
         clock: LocalProgress,
+        settings: StepSettings,
+        on_wait: Callable[[bool], None],
     ) -> None:
         super().__init__(
             model,
             optimizer,
             world=SingleWorld(started=True),
-            rule=rule,
+            scaling=scaling,
             progress=clock,  # pyright: ignore[reportArgumentType] - it has all that a step uses
-            sync=AllReduce(),
-            deterministic=False,
+            settings=replace(settings, deterministic=False),
+            on_wait=on_wait,
         )
-        self.clock = clock
-        self.reduce: Callable[[float, float], bool] | None = None
+        self.clock: Final = clock
+        self.reduce: Reduction | None = None
         self.effective_batch = 1
-        self._loss_download: Download | None = None
 
     @property
     def nominal_batch(self) -> int:
         return self.effective_batch
 
+    def begin_period(self, effective_batch: int) -> None:
+        """Give the steps until the next sync point their batch."""
+        self.effective_batch = effective_batch
+
+    def prepare_step(self, reduce: Reduction | None) -> None:
+        """Say how the next step exchanges its gradients, or that it keeps its own."""
+        self.reduce = reduce
+
     def begin(self, plan: StepPlan) -> None:
         """Start a step whose scaling rule sees ``effective_batch`` as the batch size."""
         super().begin(plan)
-        self._loss_download = None
         if len(plan.micro_batches) == 1:
             self.reducer.skip_copy()
         self._attempt.at = replace(self._attempt.at, global_batch=self.effective_batch)
 
+    def note_reduced_gradients(self, *, are_finite: bool) -> None:
+        """Under loss scaling, let the exchanged gradients decide about an overflow, so that all agree."""
+        self._attempt.has_overflowed = not are_finite
+
     def finish(self) -> CommittedStep | None:
         """Commit or skip the step. Return None if its gradient exchange was aborted."""
         can_commit = self.wait()
-        self.world.finish_step(torch.zeros(0))
+        self._world.finish_step(torch.zeros(0))
         if can_commit:
             return self._commit()
         skipped = self._skip() if self.reduce is None else None
@@ -133,29 +150,19 @@ class LocalStepExecutor(StepExecutor):
     def _may_defer_loss(self) -> bool:
         return self.reduce is None  # Peers would receive the gradients of a non-finite loss.
 
-    def _add_device_loss(self, loss: Tensor, weight: float) -> None:
-        super()._add_device_loss(loss, weight)
-        assert self._attempt.device_loss is not None
-        if self.loss_scale is None:
-            self._loss_download = Download(self._attempt.device_loss)
-
-    def _read_header(self) -> list[float]:
-        if self._loss_download is None:
-            return super()._read_header()
-        return self._merge_loss(*self._loss_download.read())
-
     def _reduce(self) -> bool:
         is_finite = super()._reduce()
         if self.reduce is None:
             return is_finite
         loss = self._attempt.mean_loss if self.summed_weight else 0.0
         reduced = self.reduce(loss if is_finite else math.nan, self.summed_weight)
-        self.on_wait(False)
+        self._on_wait(False)
         return reduced
 
     def _skip(self) -> CommittedStep:
-        _, factor, multiplier, _ = self._schedule()
-        lr, parent_row = self.rates.unscaled()[0] * factor * multiplier, self.progress.row
+        factors = self.update.find_factors(self._attempt.at)
+        lr = self.rates.unscaled()[0] * factors.schedule * factors.multiplier
+        parent_row = self.progress.row
         self.progress.commit(token="")
         return CommittedStep(
             plan=self._attempt.plan,
@@ -163,7 +170,7 @@ class LocalStepExecutor(StepExecutor):
             weight=self.summed_weight,
             lr=lr,
             lr_target=lr,
-            multiplier=multiplier,
+            multiplier=factors.multiplier,
             ramp_end=None,
             parent_row=parent_row,
             awaits_update=self._attempt.awaits_update,

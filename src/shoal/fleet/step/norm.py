@@ -52,28 +52,44 @@ def _parse_ghost_size(mode: str) -> int:
     return int(size)
 
 
-def install_norm(
-    model: nn.Module, mode: str, world: World | None, patches: MethodPatches
-) -> BatchNormSynchronizer | None:
-    """Apply ``mode`` to the BatchNorm layers, and return their synchronizer if they need one.
+def _list_layers(model: nn.Module) -> list[BatchNormBase]:
+    return [module for module in model.modules() if isinstance(module, BatchNormBase)]
 
-    A batch with one value per channel, which torch rejects, is normalized with the running
-    statistics and does not update them. It occurs when a worker's share is a single sample.
+
+def _list_synchronized(model: nn.Module, mode: str) -> list[BatchNormBase]:
+    return [m for m in _list_layers(model) if mode == "sync" or isinstance(m, nn.SyncBatchNorm)]
+
+
+def create_synchronizer(
+    model: nn.Module, mode: str, world: World | None, on_wait: Callable[[bool], None]
+) -> BatchNormSynchronizer | None:
+    """Return the synchronizer of the model's BatchNorm layers, if they need one and can have one.
 
     Args:
         world: The workers to synchronize with, or None if they do not step concurrently.
     """
-    ghost_size = _parse_ghost_size(mode)
-    layers = [module for module in model.modules() if isinstance(module, BatchNormBase)]
-    synced = [m for m in layers if mode == "sync" or isinstance(m, nn.SyncBatchNorm)]
-    synchronizer = None
-    if synced and world is not None and not ghost_size:
-        synchronizer = BatchNormSynchronizer(world, synced, find_trained_device(model.parameters()))
-    elif synced:
+    layers = _list_synchronized(model, mode)
+    if not layers:
+        return None
+    if world is None or _parse_ghost_size(mode):
         logger.warning(
             "The model's SyncBatchNorm layers will use each worker's own samples. They synchronize "
             "only between real workers that all-reduce every step, and without ghost batches."
         )
+        return None
+    return BatchNormSynchronizer(world, layers, find_trained_device(model.parameters()), on_wait)
+
+
+def install_norm(
+    model: nn.Module, mode: str, synchronizer: BatchNormSynchronizer | None, patches: MethodPatches
+) -> None:
+    """Apply ``mode`` to the BatchNorm layers.
+
+    A batch with one value per channel, which torch rejects, is normalized with the running
+    statistics and does not update them. It occurs when a worker's share is a single sample.
+    """
+    ghost_size = _parse_ghost_size(mode)
+    synced = _list_synchronized(model, mode)
 
     def forward(layer: Any, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         x = args[0] if args else None
@@ -87,9 +103,8 @@ def install_norm(
         return original(*args, **kwargs)
 
     run_eagerly: Any = torch.compiler.disable(_run_synchronized) if synced else None
-    for layer in layers:
+    for layer in _list_layers(model):
         patches.add(layer, "forward", forward)
-    return synchronizer
 
 
 class _ReplaceBatchNorm(TorchFunctionMode):
@@ -187,14 +202,22 @@ class BatchNormSynchronizer:
     Losing a peer does not raise inside the user's forward pass. The layer uses its local
     statistics instead, and the step is retried.
 
+    Args:
+        on_wait: Called with True before waiting for peers and with False afterwards.
+
     Attributes:
         is_active: Whether this worker is in a step with peers.
         failed: Whether a reduction of this step failed.
-        on_wait: Called with True before waiting for peers and with False afterwards.
         collectives: If the script has collectives of its own, they share one protocol with these.
     """
 
-    def __init__(self, world: World, layers: Sequence[BatchNormBase], device: torch.device) -> None:
+    def __init__(
+        self,
+        world: World,
+        layers: Sequence[BatchNormBase],
+        device: torch.device,
+        on_wait: Callable[[bool], None],
+    ) -> None:
         self._world = world
         self._indices = {layer: i for i, layer in enumerate(layers)}
         # Two sums per feature, the count, the layer index and the number of contributors.
@@ -202,7 +225,7 @@ class BatchNormSynchronizer:
         self._zeros = torch.zeros(size, dtype=torch.float64, device=device)
         self._outputs: list[Tensor] = []
         self.is_active = self.failed = False
-        self.on_wait: Callable[[bool], None] = lambda waiting: None
+        self._on_wait = on_wait
         self.collectives: StepCollectives | None = None
 
     def begin(self, workers: int) -> None:
@@ -263,13 +286,13 @@ class BatchNormSynchronizer:
         if self.collectives is not None:
             total = self.collectives.sum("a synchronized BatchNorm layer", packed, workers=0)
             return packed if total is None else packed.copy_(total)
-        self.on_wait(True)
+        self._on_wait(True)
         try:
             self._world.all_reduce(packed).wait()
         except ExchangeFailed:
             self.failed = True
         finally:
-            self.on_wait(False)
+            self._on_wait(False)
         return packed
 
 

@@ -170,7 +170,7 @@ class AsyncStrategy(PeriodicStrategy):
         unit = batching.micro_batch if free.batches else 1
         sizes = step_sizes(-(-self._global_batch // unit), batching.micro_batch // unit, workers)
         size = max(1, sizes[quorum.staying.index(quorum.me)])
-        self.executor.effective_batch = size * unit
+        self.executor.begin_period(size * unit)
         self._leases = RemoteLeases(
             self._store,
             free,

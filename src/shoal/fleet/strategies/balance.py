@@ -33,8 +33,6 @@ from shoal.fleet.variables.search import Baseline
 from shoal.fleet.variables.watch import ScriptVariables
 
 _log = logging.getLogger(__name__)
-SIGNALS = 2
-"""A worker's time per micro-batch, and its consent in a trial."""
 ROW_STEPS = 5
 WINDOW_ROWS = 5
 WINDOW_SECONDS = 5.0
@@ -102,18 +100,14 @@ class SpeedBalancer:
     """One worker's end of the protocol.
 
     Args:
-        first_signal: where its ``SIGNALS`` start among the executor's.
         summarize_state: returns a value that changes with the state that workers keep equal.
 
     Attributes:
         is_trial: whether the open step is one. Without :meth:`examine_loop`, this worker does not consent.
     """
 
-    def __init__(
-        self, session: WorkerSession, first_signal: int, summarize_state: Callable[[], object]
-    ) -> None:
+    def __init__(self, session: WorkerSession, summarize_state: Callable[[], object]) -> None:
         self._session = session
-        self._first_signal = first_signal
         self._summarize_state = summarize_state
         self._state: object = None
         self._baseline: Baseline | None = None
@@ -122,7 +116,7 @@ class SpeedBalancer:
         self._events: list[torch.cuda.Event] = []
         if session.device.type == "cuda":
             self._events = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
-            session.executor.on_launch = self._events[1].record
+            session.executor.on_launch.append(self._events[1].record)
         self.reset()
 
     def reset(self, token: str | None = None) -> None:
@@ -148,7 +142,7 @@ class SpeedBalancer:
         if self._events:
             self._events[0].record()
         if len(self._times.row) == plan.membership.ranks[0] and self._times.own_seconds:
-            self._session.executor.signals[self._first_signal] = median(self._times.own_seconds)
+            self._session.executor.header.seconds_per_micro_batch = median(self._times.own_seconds)
             self._times.own_seconds = []
 
     def examine_loop(
@@ -175,19 +169,19 @@ class SpeedBalancer:
                     f"fleet.ignore_state({name!r})"
                 )
             self._baseline = None
-        self._session.executor.signals[self._first_signal + 1] = float(not self._objection)
+        self._session.executor.header.balance_consents = float(not self._objection)
 
     def end_step(self, plan: StepPlan) -> None:
         """Take in a committed step."""
-        signals = self._session.executor.summed_signals
-        seconds, consents = signals[self._first_signal : self._first_signal + SIGNALS]
+        summed = self._session.executor.summed_header
+        assert summed is not None
         workers = plan.membership.workers
         times = self._times
         if self.is_trial:
-            self._end_trial(plan, is_accepted=consents == workers)
+            self._end_trial(plan, is_accepted=summed.balance_consents == workers)
         if plan.micro_batches:
             times.own_seconds.append(self._measure_seconds() / len(plan.micro_batches))
-        times.row.append(seconds)
+        times.row.append(summed.seconds_per_micro_batch)
         if len(times.row) < max(workers, ROW_STEPS):
             return
         row = times.row[:workers]

@@ -6,25 +6,25 @@ Rounds, groups and their strategies are imported on use, so an all-reduce run do
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 from torch import nn
 
-from shoal.distributed.base import SyncPointWorld, World
+from shoal.distributed.base import SyncPointWorld, World, has_sync_points
 from shoal.distributed.single import SingleWorld
 from shoal.distributed.static import StaticWorld
 from shoal.distributed.transfer.client import BackgroundFetcher
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
-from shoal.fleet.recovery.worker_state import WorkerState
+from shoal.fleet.optim.scaling import RateScaling
+from shoal.fleet.recovery.worker_state import StateSettings, WorkerState
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.progress import EvaluationState, TrainingProgress
-from shoal.fleet.step.executor import StepExecutor
+from shoal.fleet.step.executor import StepExecutor, StepSettings
 from shoal.fleet.strategies.all_reduce import AllReduceStrategy
 from shoal.fleet.strategies.base import SyncStrategy
-from shoal.scaling import Rule
 from shoal.sync import AllReduce, SyncRule
 from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.conflicts import Feature, check_features, list_features
@@ -74,7 +74,7 @@ class RoundOptions:
             Feature.LOCAL_STEPS: not (is_all_reduce or has_groups),
             Feature.FIXED_SHARDS: self.shards == "fixed",
             Feature.TORCHRUN: isinstance(world, StaticWorld),
-            Feature.VIRTUAL_WORLD: not hasattr(world, "finish_sync_point"),
+            Feature.VIRTUAL_WORLD: not has_sync_points(world),
         }
         used |= {*also, *(feature for feature, is_used in flags.items() if is_used)}
         if isinstance(world, SingleWorld):  # one worker's statistics are their own mean
@@ -89,18 +89,20 @@ class StrategyFactory:
     model: nn.Module
     optimizer: torch.optim.Optimizer
     rule: SyncRule[Any]
-    scaling: Rule[Any]
+    scaling: RateScaling
     options: RoundOptions
-    deterministic: bool
     world: World
     progress: TrainingProgress
     checkpoints: Checkpointer | None
+    step_settings: StepSettings
+    state_settings: StateSettings
+    on_wait: Callable[[bool], None]
     make_session: Callable[[WorkerState, SyncDriver | None], WorkerSession]
 
     def build(self) -> SyncStrategy:
-        link: Any = getattr(self.world, "link", None)
-        if getattr(link, "groups", 1) > 1:
-            return self._hierarchical(link)
+        link = self.world.supervisor_client
+        if link is not None and link.groups > 1:
+            return self._hierarchical(cast("GroupLink", link))
         if not isinstance(self.rule, AllReduce):
             return self._local_steps()
         wire_dtype = torch.bfloat16 if self.options.wire == "bf16" else None
@@ -112,11 +114,10 @@ class StrategyFactory:
             self.model,
             self.optimizer,
             world=self.world,
-            rule=self.scaling,
+            scaling=self.scaling,
             progress=self.progress,
-            sync=sync,
-            deterministic=self.deterministic,
-            wire_dtype=wire_dtype,
+            settings=replace(self.step_settings, sync=sync, wire_dtype=wire_dtype),
+            on_wait=self.on_wait,
         )
 
     def _worker_state(self, kind: type[StateT], executor: StepExecutor) -> StateT:
@@ -125,6 +126,7 @@ class StrategyFactory:
             progress=self.progress,
             evaluation=EvaluationState(),
             checkpoints=self.checkpoints,
+            settings=self.state_settings,
         )
 
     def _driver(
@@ -139,9 +141,11 @@ class StrategyFactory:
 
         auxiliary = AuxiliaryStateView(flat, self.optimizer, executor.norm, executor.buffers)
         wire = "bf16" if self.options.wire == "bf16" else "full"
-        return kind(
+        driver = kind(
             self.rule, flat=flat, auxiliary=auxiliary, world=world, transport=transport, wire=wire
         )
+        executor.on_unfrozen.append(driver.add_parameters)
+        return driver
 
     def _averages_on_device(self) -> bool:
         """Whether rounds all-reduce the model. Other rules and bfloat16 means send it from the host."""
@@ -163,10 +167,17 @@ class StrategyFactory:
 
         options = self.options
         world = cast(SyncPointWorld, self.world)
-        elastic = cast("ElasticWorld", world) if hasattr(world, "advertise") else None
+        elastic = cast("ElasticWorld", world) if world.supervisor_client is not None else None
         flat = FlatWeights(self.model)
         clock = LocalProgress(self.progress)
-        executor = LocalStepExecutor(self.model, self.optimizer, rule=self.scaling, clock=clock)
+        executor = LocalStepExecutor(
+            self.model,
+            self.optimizer,
+            scaling=self.scaling,
+            clock=clock,
+            settings=self.step_settings,
+            on_wait=self.on_wait,
+        )
         if elastic is None:
             transport = ChainTransport(world)
         else:
@@ -188,9 +199,9 @@ class StrategyFactory:
             own = _async_rounds(rounds, elastic)
             return AsyncStrategy(session, rounds=rounds, lost=lost, own=own)
         if options.trigger == "total-count":
-            trigger = TotalCountTrigger(elastic and elastic.coordination)
+            trigger = TotalCountTrigger(None if elastic is None else elastic.coordination)
         else:  # the store is only needed to end a long period early
-            trigger = FixedTrigger(lambda: elastic and getattr(elastic.link, "coordination", None))
+            trigger = FixedTrigger(lambda: None if elastic is None else elastic.link.coordination)
         return PeriodicStrategy(session, rounds=rounds, trigger=trigger, lost=lost)
 
     def _hierarchical(self, link: GroupLink) -> SyncStrategy:
@@ -230,7 +241,7 @@ class StrategyFactory:
             representative=representative,
             link=link,
             samples=samples,
-            trigger=GroupTrigger(trigger, rounds, lambda: getattr(link, "coordination", None)),
+            trigger=GroupTrigger(trigger, rounds, lambda: link.coordination),
         )
 
 

@@ -40,9 +40,9 @@ from shoal.fleet.batches.source import BatchSource
 from shoal.fleet.script.advice import advise
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.state.progress import StopPoint
-from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.strategies.all_reduce import ROUND_SIGNAL, AllReduceStrategy
+from shoal.fleet.strategies.all_reduce import AllReduceStrategy
 from shoal.fleet.sync.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.sync.groups.driver import GroupSyncDriver
 from shoal.fleet.sync.groups.link import GroupLink
@@ -215,7 +215,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             self._run_operations("train")
         self.rounds.before_step()
         if 0 in plan.membership.ranks and self._should_signal_round():
-            self.session.executor.signals[ROUND_SIGNAL] = 1.0
+            self.session.executor.header.round_requests = 1.0
         return plan
 
     def _plan_step(self) -> StepPlan:
@@ -286,7 +286,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
         self._is_run_over = False
         self._shared.has_compared_replicas = False
-        self._shared.is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
+        summed = session.executor.summed_header
+        assert summed is not None
+        self._shared.is_round_signaled = bool(summed.round_requests)
         if not self._is_round_due:
             rounds.rest()
         with self._reading():

@@ -244,8 +244,8 @@ class PeriodicStrategy(SyncStrategy):
             return False
         # Without an early round, workers cannot continue together after different numbers of steps.
         can_continue = self._can_run_early or self.rounds.rule.period is None
-        # Worlds written for 0.2.0 lack these attributes, and wait for the round.
-        if getattr(self.world, "wants_to_leave" if can_continue else "is_run_stopping", False):
+        must_end_period = self.world.wants_to_leave if can_continue else self.world.is_run_stopping
+        if must_end_period:
             self._call_peers(lease)
         elif not self._trigger.is_called(lease.done):
             return False
@@ -255,7 +255,7 @@ class PeriodicStrategy(SyncStrategy):
 
     def _open_step(self, lease: WorkerLease) -> StepPlan:
         self._source.use_fixed_shards(self._shards.count if self._shards else 0)
-        self.executor.reduce = self._plan_reduction(lease)
+        self.executor.prepare_step(self._plan_reduction(lease))
         start = self.executor.clock.cursor
         plan = plan_local_step(lease, self.membership, start=start, global_batch=self._global_batch)
         self.session.steps.open(plan, lease.after)
@@ -713,9 +713,7 @@ class PeriodicStrategy(SyncStrategy):
         local_batch = 1 if rank is None else split.sizes[rank]
         if split.spans and split.micro_batch is None:  # the sizes count sampled batches
             local_batch *= self._source.batching.micro_batch
-        self.executor.effective_batch = (
-            self._global_batch if rounds.reduces else max(1, local_batch)
-        )
+        self.executor.begin_period(self._global_batch if rounds.reduces else max(1, local_batch))
 
         reports = self.exchange.reports
         has_run = self._has_run_round or bool(self._merged)
@@ -781,7 +779,7 @@ class PeriodicStrategy(SyncStrategy):
             return False
         is_finite = bool(torch.isfinite(reduced).all())
         if self.executor.loss_scale is not None:
-            self.executor.overflowed = not is_finite
+            self.executor.note_reduced_gradients(are_finite=is_finite)
         elif not (is_finite or self.executor.has_script_scaler):
             raise DivergedError(
                 f"A worker's gradients are not finite at step {self.progress.step}. All workers stopped "

@@ -337,10 +337,11 @@ class ScriptVariables:
         """
         tracker = self._tracker
         state: dict[str, Variable] = {}
-        for baseline in tracker.baselines if also else ():
-            for record in baseline.records:
-                if record.is_compared and record.get() is not MISSING:
-                    state |= self._read_wanted(baseline, record, also)
+        if also:
+            for baseline in tracker.baselines:
+                for record in baseline.records:
+                    if record.is_compared and record.get() is not MISSING:
+                        state |= self._read_wanted(baseline, record, also)
         for baseline, change in tracker.compare():
             if tracker.is_timer(change) or is_library_setting(change, self._stack):
                 state.pop(change.name, None)

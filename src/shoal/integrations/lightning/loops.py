@@ -23,7 +23,7 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.base import TrainerRun, patching, skip_on_all_workers
+from shoal.integrations.base import TrainerRun, patching
 from shoal.integrations.lightning.metrics import (
     copy_totals,
     find_metrics,
@@ -423,7 +423,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self._window = int(allowed)
             batches = iter(list(batches)[: self._window])
             for _ in range(len(step) - self._window):
-                skip_on_all_workers(step)
+                run.skip_on_all_workers(step)
         if run.updates is not None:
             run.updates.begin(step)
         elif self._has_own_zero_grad:
@@ -470,13 +470,12 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     def _act_as_ddp_rank(self, done: int, stack: ExitStack) -> None:
         """Run this worker's next batch as the rank that has it under DDP would."""
         run, trainer, plan = self.trainer_run, self.trainer, self.step.plan
-        executor = run.fleet._session.executor
-        executor.rank_zero_batches = self._window
+        run.interface.follow_rank_zero(self._window)
         if run.is_split:  # Each worker has as many batches as a rank.
             return
         earlier = sum(plan.all_shares[: plan.membership.ranks[0]])
         self._set_batch_progress((earlier + done) % self._window)
-        if executor.synchronizes_norm:
+        if run.interface.session.executor.synchronizes_norm:
             self.warn_if_ranks_are_missing("Synchronized BatchNorm")
         # A hook may update something after each batch, such as a moving average of the weights. A worker
         # that trains for several ranks must do that as often as one rank does.

@@ -13,6 +13,7 @@ from typing import Any
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from shoal._support.worker_env import worker_env
+from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
@@ -51,9 +52,10 @@ class TrainerState:
         kinds = (loggers.CSVLogger, loggers.TensorBoardLogger)
         self._loggers = [logger for logger in trainer.loggers if isinstance(logger, kinds)]
         self._savers = [c for c in trainer.callbacks if isinstance(c, callbacks.ModelCheckpoint)]
-        for saver in self._savers if worker_env.is_adapted else ():
-            # Hydra can give each worker a working directory of its own.
-            saver.dirpath = saver.dirpath and _make_absolute(saver.dirpath)
+        if worker_env.is_adapted:
+            for saver in self._savers:
+                # Hydra can give each worker a working directory of its own.
+                saver.dirpath = saver.dirpath and _make_absolute(saver.dirpath)
         self.files = {
             str(path)
             for saver in self._savers
@@ -70,7 +72,8 @@ class TrainerState:
         if self._arrived_rows is not None:
             return self._arrived_rows
         # Only a checkpoint needs them, and another worker may not see the files.
-        is_checkpoint = self._trainer.strategy.fleet._session.saver.is_saving_checkpoint
+        session = AdapterInterface(self._trainer.strategy.fleet).session
+        is_checkpoint = session.saver.is_saving_checkpoint
         is_counted = is_checkpoint and self._trainer.is_global_zero
         return [*map(count_rows, self._csv_loggers)] if is_counted else []
 
@@ -208,10 +211,11 @@ class TrainerState:
         ):
             # A callback may load into something that its on_fit_start creates. Every hook runs again
             # after on_train_start, where an error counts.
-            for callback in trainer.callbacks if self.is_joining else ():
-                hooks = ("on_load_checkpoint", "load_state_dict")
-                lenient = {name: _ignoring_missing(getattr(callback, name)) for name in hooks}
-                stack.enter_context(patching(callback, **lenient))
+            if self.is_joining:
+                for callback in trainer.callbacks:
+                    hooks = ("on_load_checkpoint", "load_state_dict")
+                    lenient = {name: _ignoring_missing(getattr(callback, name)) for name in hooks}
+                    stack.enter_context(patching(callback, **lenient))
             connector.restore_model()
             connector.restore_datamodule()
             connector.restore_callbacks()

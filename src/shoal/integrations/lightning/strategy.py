@@ -328,9 +328,11 @@ class ShoalStrategy(SingleDeviceStrategy):
         is_held = holds_batch(self._options)
         connector = trainer._data_connector
         self._patch(connector, prepare_data=partial(self._prepare_data, connector.prepare_data))
-        for name in ("limit_val_batches", "limit_test_batches") if is_held else ():
-            if isinstance(limit := getattr(trainer, name), int):  # It counts one rank's batches.
-                self._patch(trainer, **{name: limit * count_start_workers()})
+        if is_held:
+            for name in ("limit_val_batches", "limit_test_batches"):
+                limit = getattr(trainer, name)
+                if isinstance(limit, int):  # It counts one rank's batches.
+                    self._patch(trainer, **{name: limit * count_start_workers()})
         if trainer.state.fn == "fit" and is_held:
             self._rank_loaders = RankLoaders(
                 trainer, count_start_workers(), self._acting_as_rank, is_ddp=self._is_ddp
@@ -911,7 +913,7 @@ def _extend(loop: object, kind: type) -> None:
 
 def _require_all_ranks(run: TrainerRun) -> None:
     """The script updates after each batch, so one worker cannot train the batches of two ranks."""
-    if getattr(run.fleet._session.world, "min_workers", 1) >= run.planned_workers:
+    if (run.interface.session.world.min_workers or 1) >= run.planned_workers:
         return
     fixed_size = format_fixed_size(run.planned_workers).split()
     command = RunCommand.from_environment().format_with_option(*fixed_size)

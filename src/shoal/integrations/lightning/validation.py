@@ -103,8 +103,11 @@ class ElasticValidationLoop(_EvaluationLoop):
         trainer, module = self.trainer, self.trainer.lightning_module
         metrics = find_metrics(module)
         self._note_updates()
-        for name in () if shared.is_first else self.metric_names:
-            metrics[name].reset()  # All workers have the state from earlier passes. It counts once.
+        if not shared.is_first:
+            for name in self.metric_names:
+                metrics[
+                    name
+                ].reset()  # All workers have the state from earlier passes. It counts once.
 
         def report() -> Any:
             self._note_updates()

@@ -183,9 +183,10 @@ class Preload:
     def _list_statements(self) -> Iterator[str]:
         yield from self.statements
         # Native code reads variables unseen, so torch itself is never imported ahead.
-        for statement in self._ahead if "torch" in sys.modules else ():
-            self._is_ahead = True
-            yield statement
+        if "torch" in sys.modules:
+            for statement in self._ahead:
+                self._is_ahead = True
+                yield statement
 
     def adapt_to_fork(self) -> None:
         """Correct what the imports have copied. Call it in a fork that has its own environment."""
@@ -198,8 +199,9 @@ class Preload:
             # multiprocessing made this an alias of ``__main__``, which is not yet the script.
             alias = sys.modules["__mp_main__"] = ModuleType("__mp_main__")
             _FORK.add(alias, "__getattr__", lambda name: getattr(sys.modules["__main__"], name))
-        for name in ("putenv", "unsetenv") if self._read_ahead else ():
-            _FORK.set(os, name, self._guard_change(getattr(os, name)))
+        if self._read_ahead:
+            for name in ("putenv", "unsetenv"):
+                _FORK.set(os, name, self._guard_change(getattr(os, name)))
 
     def _guard_change(self, change: Callable[..., None]) -> Callable[..., None]:
         """Warn if the program changes a variable that an import has read too early."""

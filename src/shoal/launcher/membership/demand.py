@@ -13,13 +13,10 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-from shoal.launcher.membership.registry import (
-    NO_LIMIT,
-    REMOTE_SILENCE_SECONDS,
-    WorkerRecord,
-    WorkerRegistry,
-    get_number,
-)
+from shoal.launcher.membership.records import WorkerRecord, get_number
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.size import NO_LIMIT
+from shoal.launcher.membership.table import REMOTE_SILENCE_SECONDS
 
 
 class WorkerDemand:
@@ -50,23 +47,27 @@ class WorkerDemand:
             self.wanted = wanted
             self.is_pinned = is_pinned
             if wanted is not None:
-                keep = max(wanted, len(registry.active())) - registry.remote_workers
-                self._held_local = max(0, registry.target_local - keep)
-                registry.grow(-self._held_local)
+                keep = max(wanted, len(registry.active())) - registry.table.remote_workers
+                self._held_local = max(0, registry.size.target_local - keep)
+                registry.size.grow(-self._held_local)
 
     def update(self) -> Mapping[str, object] | None:
         """Follow the most advanced worker's report. Return an event's fields if the size has changed."""
         registry = self._registry
-        if registry.state.is_ending or registry.state.is_handing_over or registry.by_machine:
+        if (
+            registry.state.is_ending
+            or registry.state.is_handing_over
+            or registry.assignment.by_machine
+        ):
             return None
         rows = [m.row for m in registry.active() if "wanted_workers" in m.row or "lr" in m.row]
         row = max(rows, key=lambda row: get_number(row, "samples", 0), default={})
         with self._lock:
             if row and not self.is_pinned:
                 self._set_wanted(self._fit(get_number(row, "wanted_workers", None)))
-            if count := min(self._held_local, self._count_missing(registry.target_local)):
+            if count := min(self._held_local, self._count_missing(registry.size.target_local)):
                 self._held_local -= count
-                registry.grow(count)
+                registry.size.grow(count)
             if self._recorded == (self.wanted, self.is_pinned):
                 return None
             self._recorded = self.wanted, self.is_pinned
@@ -81,20 +82,20 @@ class WorkerDemand:
         registry = self._registry
         size = registry.replica_size
         workers = int(per_group) * (registry.groups or 1)
-        most = registry.maximum - registry.maximum % size
-        return max(registry.minimum, min(workers + -workers % size, most))
+        most = registry.size.maximum - registry.size.maximum % size
+        return max(registry.size.minimum, min(workers + -workers % size, most))
 
     def _set_wanted(self, wanted: int | None) -> None:
         registry = self._registry
         is_lower = wanted is not None and wanted < (self.wanted or NO_LIMIT)
         self.wanted = wanted
         if wanted is not None and is_lower:
-            self._held_local += registry.hold_back(wanted)
+            self._held_local += registry.size.hold_back(wanted)
 
     def _count_missing(self, local: int) -> int:
         if self.wanted is None:
             return NO_LIMIT
-        return max(0, self.wanted - local - self._registry.remote_workers)
+        return max(0, self.wanted - local - self._registry.table.remote_workers)
 
     @property
     def room(self) -> int:
@@ -103,7 +104,7 @@ class WorkerDemand:
         if self.wanted is not None and (registry.state.is_ending or registry.state.is_handing_over):
             return 0
         with self._lock:
-            local = min(registry.target_local + self._held_local, registry.local_capacity)
+            local = min(registry.size.target_local + self._held_local, registry.size.local_capacity)
             return self._count_missing(local)
 
     def note_held(self, agent: str, workers: int) -> None:
@@ -132,13 +133,13 @@ class WorkerDemand:
         registry = self._registry
         with self._lock:
             if self.wanted is None:
-                return registry.resize(workers)
-            registry.check_size(workers)
-            before = registry.target_local + registry.remote_workers
+                return registry.size.resize(workers)
+            registry.size.check_size(workers)
+            before = registry.size.target_local + registry.table.remote_workers
             held = self._held_local + sum(self.list_waiting().values())
             if workers > before + held:
-                registry.resize(max(workers - held, registry.minimum))
-            self._held_local += registry.hold_back(workers)
+                registry.size.resize(max(workers - held, registry.size.minimum))
+            self._held_local += registry.size.hold_back(workers)
             self.wanted = workers
             self.is_pinned = True
             return before, workers

@@ -19,7 +19,8 @@ from typing import Any
 
 from shoal.distributed.control.http import HttpError, Text
 from shoal.distributed.control.supervisor_client import WATCH_SECONDS
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.records import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.setup_exchange import SetupExchange
 
 Reply = dict[str, Any]

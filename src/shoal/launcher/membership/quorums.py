@@ -36,9 +36,9 @@ class QuorumService:
         live_workers: Returns the workers that a quorum may wait for, or None to form none yet. It is
             called with ``lock`` held. Call :meth:`update` when its result may have changed.
         expects_joiners: Returns whether a quorum of connected members should wait for more newcomers.
+        join_seconds: The ``--join-timeout``.
 
     Attributes:
-        join_seconds: The ``--join-timeout``. Set it before the first request.
         heard_at: When each worker last called, on ``clock``.
         admitted: The participants that have been in a quorum.
     """
@@ -49,13 +49,14 @@ class QuorumService:
         lock: threading.Condition,
         clock: Callable[[], float] = time.monotonic,
         expects_joiners: Callable[[], bool] = lambda: False,
+        join_seconds: float = math.inf,
     ) -> None:
         self.live_workers = live_workers
         self.lock = lock
         self.clock = clock
         self.expects_joiners = expects_joiners
 
-        self.join_seconds = math.inf
+        self.join_seconds = join_seconds
         self.heard_at: dict[str, float] = {}
         self.admitted: set[str] = set()
         self._rules: dict[str, QuorumRule] = defaultdict(lambda: QuorumRule(self.join_seconds))

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from shoal.errors import PlannedRestart, ResumableStop
-from shoal.launcher.membership.registry import WorkerRecord, get_number
+from shoal.launcher.membership.records import WorkerRecord, get_number
 from shoal.launcher.worker.worker_main import DIVERGED
 
 FIRST_DELAY_SECONDS = 0.5

@@ -25,7 +25,7 @@ from shoal._support.progress import ProgressClock, count_progress
 from shoal.distributed.control.client import BackgroundCaller, ControlClient
 from shoal.launcher.forking.client import ChildProcess
 from shoal.launcher.membership.quorums import PeerRequest
-from shoal.launcher.membership.registry import WorkerRecord, get_number
+from shoal.launcher.membership.records import WorkerRecord, get_number
 
 WAITING_PHASES = frozenset({"exchange", "quorum"})
 # Multiplies the limit for user code outside the batch loop and for a worker's first step or

@@ -168,8 +168,9 @@ class RunConsole:
         self.debugged.pop(name, None)
         if name == self._shown:
             self.end_display()
-            for log in self._logs.values() if is_ending and not self._shows_all else ():
-                log.skip_all()  # The others have printed the same.
+            if is_ending and not self._shows_all:
+                for log in self._logs.values():
+                    log.skip_all()  # The others have printed the same.
 
     def stop_switching(self) -> None:
         """Show no other worker in place of the present one. The rest would repeat the run's error."""

@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import Any
 
 from shoal._support.format import format_duration
-from shoal.launcher.membership.registry import WorkerRecord, get_number, group_sizes
+from shoal.launcher.membership.records import WorkerRecord, get_number, group_sizes
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
 
 RATE_SECONDS = 10.0

@@ -11,7 +11,7 @@ from collections.abc import Container, Iterable, Sequence
 from itertools import pairwise
 
 from shoal._support.thinning import Row, count_merged, get_first
-from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.records import get_number
 
 
 def committed_rows(

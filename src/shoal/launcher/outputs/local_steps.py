@@ -14,7 +14,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from shoal._support.thinning import Row, count_merged, get_first
-from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.records import get_number
 
 # A merged row counts the jumps of its estimated positions as these.
 _NO_OVERLAP = {"repeated": 0, "skipped": 0}

@@ -14,7 +14,7 @@ from shoal._support.history import DEFAULT_LIMIT_BYTES, read_limit_bytes, read_t
 from shoal._support.journal import decode, read
 from shoal._support.thinning import Row, count_merged, thin_steps
 from shoal.errors import UsageError
-from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.records import get_number
 
 MAX_WHOLE_JOURNALS = 10
 """Beyond the size of this many full journals, as in a large fleet, metrics are thinned as they are read."""

@@ -19,7 +19,7 @@ from shoal._support.history import read_series
 from shoal._support.thinning import count_merged, get_first
 from shoal.data.coverage import Coverage
 from shoal.distributed.control.metric_names import name_metric
-from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.records import get_number
 from shoal.launcher.membership.restart_policy import RESUMABLE
 from shoal.launcher.outputs.attempts import find_mode, list_attempts, sum_lost_steps
 from shoal.launcher.outputs.lineage import (

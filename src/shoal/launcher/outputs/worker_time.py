@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.records import get_number
 
 Row = Mapping[str, Any]
 _HOUR_SECONDS = 3600

@@ -14,7 +14,7 @@ from shoal._support.fs import atomic_write, read_tail
 from shoal._support.history import BoundedJournal
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.membership.restart_policy import RESUMABLE
 from shoal.launcher.outputs import summary
 from shoal.launcher.outputs.console import RunConsole

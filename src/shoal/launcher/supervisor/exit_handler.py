@@ -27,7 +27,8 @@ from shoal.launcher.membership.exit_decision import (
     WorkerOutput,
     decide_exit,
 )
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
+from shoal.launcher.membership.records import WorkerRecord, get_number
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
     INTERRUPTED,
@@ -275,7 +276,8 @@ class ExitHandler:
         # A worker killed by a signal left no error message.
         error = output.last_line if is_crash and code > 0 else ""
         self.record_exit(member, decision.reason, error=error)
-        self._succeeded += code == SUCCESS
+        if code == SUCCESS:
+            self._succeeded += 1
         if not self._try_remedy(member, decision.response.action):
             decision = self._decide(worker, run)
         self._carry_out(member, decision, now)
@@ -323,7 +325,7 @@ class ExitHandler:
         minimum = self.config.minimum
         training = sum(m.is_training for m in registry.alive())
         others_train = training > 0 and member.name not in self._has_script_error
-        wanted_others = max(0, registry.target_local - 1) + registry.remote_workers
+        wanted_others = max(0, registry.size.target_local - 1) + registry.table.remote_workers
         return RunFacts(
             scope=scope,
             max_restarts=self.config.max_restarts,
@@ -342,8 +344,10 @@ class ExitHandler:
             has_success=self._succeeded > 0,
             split_batch=(self._start.held_batch or 0) if self._start.is_split else 0,
             first_workers=self._start.first_workers,
-            wanted_workers=registry.expected_local + registry.remote_workers + bool(member.host),
-            minimum=registry.minimum,
+            wanted_workers=registry.size.expected_local
+            + registry.table.remote_workers
+            + bool(member.host),
+            minimum=registry.size.minimum,
         )
 
     def _decide(self, worker: WorkerExit, run: RunFacts) -> ExitDecision:
@@ -366,11 +370,11 @@ class ExitHandler:
         # If the primary was lost with its supervisor after the last step, a replacement writes the results.
         has_idled = decision.reason == "finished" and self.registry.has_idled_since_adoption(member)
         if response.shrinks and not has_idled:
-            self.registry.grow(-1)
+            self.registry.size.grow(-1)
         if response.exit_code == USER_ERROR:
             self.outputs.console.stop_switching()
         if response.minimum:
-            self.registry.raise_minimum(response.minimum)
+            self.registry.size.raise_minimum(response.minimum)
         if response.action is Action.REPLACE:
             if response.message:
                 self.outputs.note(response.message)

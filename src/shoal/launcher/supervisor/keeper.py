@@ -19,7 +19,8 @@ from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership import grouping
 from shoal.launcher.membership.devices import SetAsideTable
 from shoal.launcher.membership.mode import Mode, ModeService
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
+from shoal.launcher.membership.records import WorkerRecord, get_number
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE
 from shoal.launcher.membership.watchdog import (
     GRACE_FACTOR,
@@ -85,16 +86,19 @@ class EventScriptPlayer:
             self.outputs.record("coordinator_restarted", address=self.address)
             return []
         if event.action == "join":
-            registry.grow(event.count)
+            registry.size.grow(event.count)
             return []
         targets = self._targets(event)
         for member in targets:
             if event.action == "leave":
-                self.registry.request_leave(member.name)
+                self.registry.size.request_leave(member.name)
             elif event.action == "kill":
                 member.killed = "script"
-                if registry.target_local + registry.remote_workers > registry.minimum:
-                    registry.grow(-1)
+                if (
+                    registry.size.target_local + registry.table.remote_workers
+                    > registry.size.minimum
+                ):
+                    registry.size.grow(-1)
                 self.workers.kill(member.name)
             else:
                 self.workers.processes[member.name].send(signal.SIGSTOP)
@@ -113,7 +117,9 @@ class EventScriptPlayer:
     def _set_triggers(self) -> None:
         steps = [event.at_step for event in self.pending if event.at_step is not None]
         samples = [event.at_samples for event in self.pending if event.at_samples is not None]
-        self.registry.set_report_triggers(min(steps, default=None), min(samples, default=None))
+        self.registry.routes.set_report_triggers(
+            min(steps, default=None), min(samples, default=None)
+        )
 
 
 class FleetKeeper:
@@ -178,7 +184,7 @@ class FleetKeeper:
         # This launcher may have been an agent before.
         local.devices.end_backoffs()
         if count := len(local.devices.set_aside):
-            registry.target_local = min(registry.target_local, max(0, config.start - count))
+            registry.size.limit_local_target(max(0, config.start - count))
 
     def collect_exits(self, now: float) -> None:
         """Handle the workers that have exited or fallen silent, and log what was lost with them."""
@@ -192,16 +198,18 @@ class FleetKeeper:
         registry = self.registry
         devices = self.local.devices
         if count := devices.release(table.update("", platform.node(), devices.set_aside.values())):
-            room = registry.maximum - registry.remote_workers - registry.target_local
-            registry.grow(max(0, min(count, room)))
+            room = (
+                registry.size.maximum - registry.table.remote_workers - registry.size.target_local
+            )
+            registry.size.grow(max(0, min(count, room)))
         # A worker beyond the slots in use so far would get a LOCAL_RANK that may have no GPU.
         usable = max(0, self._local_slots - len(devices.set_aside))
-        missing = registry.target_local - usable
+        missing = registry.size.target_local - usable
         if devices.set_aside and missing > 0:
-            if registry.was_enlarged:
+            if registry.size.was_enlarged:
                 devices.release(sorted(devices.set_aside)[:missing])
             else:
-                registry.grow(-missing)
+                registry.size.grow(-missing)
 
     def adjust(self, now: float) -> None:
         """End the workers that have to go, and then start the missing ones."""
@@ -270,9 +278,9 @@ class FleetKeeper:
         """Let the workers on a draining node leave gracefully, and request others."""
         if self.registry.state.finished:
             return
-        names = list(filter(self.registry.request_leave, self.workers.list_preempted()))
+        names = list(filter(self.registry.size.request_leave, self.workers.list_preempted()))
         if names:
-            self.registry.grow(len(names))
+            self.registry.size.grow(len(names))
             self.outputs.record("notice", names=names)
 
     def stop(self) -> None:
@@ -316,7 +324,7 @@ class FleetKeeper:
         most, minimum = int(get_number(advice, "max_workers", 0)), self.config.minimum
         if not 0 < most < get_number(advice, "workers", 0):
             return
-        if names := self.registry.release(most):
+        if names := self.registry.size.release(most):
             self.outputs.record("release", names=names, reason=advice.get("reason"))
         if most < minimum:
             self.outputs.note(f"Keeping {minimum} workers, the minimum of --workers.")
@@ -329,7 +337,7 @@ class FleetKeeper:
             self.outputs.record("finish", step=last.get("step"), samples=last.get("samples"))
 
     def _reserve_workers(self) -> None:
-        self.registry.local_capacity = self.workers.reserve(self.registry.target_local)
+        self.registry.size.reserve(self.workers.reserve)
 
     def _reap(self, now: float) -> None:
         exits = list(self.workers.reap())
@@ -378,10 +386,10 @@ class FleetKeeper:
             self.outputs.record("fleet_lost")
         for group in registry.pop_emptied_groups():
             if not registry.state.is_ending:
-                self.outputs.record("group_empty", group=group, workers=registry.sizes())
+                self.outputs.record("group_empty", group=group, workers=registry.table.sizes())
 
     def _rebalance(self) -> None:
-        if self.config.rebalance == grouping.LEAVE and (moved := self.registry.rebalance()):
+        if self.config.rebalance == grouping.LEAVE and (moved := self.registry.size.rebalance()):
             member, large, small = moved
             self.outputs.record("rebalance", worker=member.name, group=large, to_group=small)
 
@@ -400,7 +408,9 @@ class FleetKeeper:
             self._has_repeated_ending = True
             self.has_logged_finish = False
             registry.reopen()
-            registry.target_local = min(config.start, max(config.minimum, config.replica_size))
+            registry.size.set_local_target(
+                min(config.start, max(config.minimum, config.replica_size))
+            )
             self.exits.on_next_fleet()
             self.outputs.note(
                 "Training has ended before rank 0 was replaced. Running the script's end again, "
@@ -512,7 +522,7 @@ class FleetKeeper:
         # A hung worker counts until it is reaped, so its restart goes through the policy.
         here = [m for m in self.registry.alive() if not m.host and m.leave_requested_at is None]
         local = sum(m.killed in (None, "hang") for m in here)
-        return self.registry.target_local - local
+        return self.registry.size.target_local - local
 
     def _start_missing(self, now: float) -> None:
         if self.registry.state.is_ending or self.registry.state.is_handing_over:
@@ -522,9 +532,9 @@ class FleetKeeper:
         # A leaving worker keeps its LOCAL_RANK, and so its GPU, until it exits.
         set_aside = len(self.local.devices.set_aside)
         if not set_aside:
-            self._local_slots = max(self._local_slots, self.registry.target_local)
+            self._local_slots = max(self._local_slots, self.registry.size.target_local)
         usable = self._local_slots - set_aside - self.local.devices.count_waiting(now)
-        free = min(usable, self.registry.local_capacity) - len(self.workers.processes)
+        free = min(usable, self.registry.size.local_capacity) - len(self.workers.processes)
         for _ in range(min(free, self.count_missing() - self.exits.pending_restarts(now))):
             self._watch_script(now, force=True)
             member = self.registry.add()
@@ -563,7 +573,7 @@ class FleetKeeper:
         config = self.config
         enough = len(self.registry.active()) >= config.minimum or self.registry.state.finished
         enough = enough or self.restarts.has_finished_rank
-        can_grow = self.count_missing() > 0 and self.registry.local_capacity >= config.minimum
+        can_grow = self.count_missing() > 0 and self.registry.size.local_capacity >= config.minimum
         if enough or self.registry.state.stopping or can_grow:
             self._below_minimum_since = None
         elif self._below_minimum_since is None:

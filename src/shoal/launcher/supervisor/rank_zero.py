@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shoal.launcher.membership.mode import ModeService
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.records import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.restart_policy import SUCCESS, is_own_fault, measure_progress
 
 # Another machine needs this long to announce the replacement of its worker.
@@ -78,7 +79,7 @@ class RankZeroKeeper:
         if has_failed:
             self._stop_waiting("Its replacement has failed.")
         active = registry.active()
-        if len(active) < registry.minimum or any(m.connected_at is None for m in active):
+        if len(active) < registry.size.minimum or any(m.connected_at is None for m in active):
             self._idle_since = (
                 None  # A worker is awaited or starting, and takes the lowest free rank.
             )
@@ -86,7 +87,7 @@ class RankZeroKeeper:
         if self._idle_since is None:
             self._idle_since = now
         idle_seconds = now - self._idle_since
-        is_coming = sum(not member.host for member in active) < registry.expected_local
+        is_coming = sum(not member.host for member in active) < registry.size.expected_local
         if lost is not None:
             # It keeps its device until it exits, and only then can its machine replace it.
             is_coming |= lost.alive or (

@@ -7,7 +7,8 @@ the name of a temporary directory. The survivors then write a checkpoint, and al
 from __future__ import annotations
 
 from shoal.launcher.membership.mode import Attempt, ModeService
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.records import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.outputs.writer import RunOutputs
 
 

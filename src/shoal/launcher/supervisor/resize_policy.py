@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.outputs.display import count_workers
 from shoal.launcher.size_placeholders import HOW_TO_HOLD_BATCH
 

@@ -18,8 +18,10 @@ from shoal._support.limits import require_open_files
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership.mode import Attempt, ModeService
-from shoal.launcher.membership.registry import NO_LIMIT, WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.records import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.restart_policy import USER_ERROR
+from shoal.launcher.membership.size import NO_LIMIT
 from shoal.launcher.outputs.display import count_workers
 from shoal.launcher.resume_arguments import Checkpoint
 from shoal.launcher.script_checkpoints import ScriptCheckpoints
@@ -104,13 +106,13 @@ class ResizeCoordinator:
         """Return the size that an attempt would have now, or None if the workers fill no allowed one."""
         registry = self._registry
         with self._lock:
-            available = registry.expected_local + registry.remote_workers
+            available = registry.size.expected_local + registry.table.remote_workers
             split = self._config.batch_split
             allowed = split.list_sizes() if split else None
             if fixed := self._find_fixed_size():
                 allowed = [fixed]
             most = min(available, self._requested, self._kept)
-            return resize_policy.choose_size(most, registry.minimum, allowed)
+            return resize_policy.choose_size(most, registry.size.minimum, allowed)
 
     def _find_fixed_size(self) -> int | None:
         trained = self._trained
@@ -136,7 +138,7 @@ class ResizeCoordinator:
         registry = self._registry
         with self._lock:
             attempt = self._modes.attempt
-            present = registry.target_local + registry.remote_workers
+            present = registry.size.target_local + registry.table.remote_workers
             before = attempt.size or present
             self._check_request(workers, is_urgent=is_urgent and workers != before)
             self._kept = NO_LIMIT
@@ -151,7 +153,7 @@ class ResizeCoordinator:
             return {"workers_before": before, "workers_after": workers, "notes": notes}
 
     def _check_request(self, workers: int, *, is_urgent: bool) -> None:
-        self._registry.check_size(workers)
+        self._registry.size.check_size(workers)
         require_open_files(workers)
         split = self._config.batch_split
         if self._find_fixed_size() not in (None, workers):
@@ -172,7 +174,7 @@ class ResizeCoordinator:
 
     def _add_local(self, workers: int) -> None:
         self._added_local += workers
-        self._registry.grow(workers)
+        self._registry.size.grow(workers)
 
     # When
 
@@ -320,10 +322,11 @@ class ResizeCoordinator:
     def _dismiss_idle(self) -> None:
         registry = self._registry
         for member in sorted(self._list_idle(), key=lambda m: (not m.host, -m.index)):
-            if len(registry.active()) > self._requested and registry.request_leave(member.name):
-                self._added_local -= not member.host
-        surplus = registry.target_local + registry.remote_workers - self._requested
-        self._add_local(-max(0, min(surplus, registry.target_local)))  # Those had not started.
+            is_surplus = len(registry.active()) > self._requested
+            if is_surplus and registry.size.request_leave(member.name) and not member.host:
+                self._added_local -= 1
+        surplus = registry.size.target_local + registry.table.remote_workers - self._requested
+        self._add_local(-max(0, min(surplus, registry.size.target_local)))  # Those had not started.
         self._requested = NO_LIMIT
 
     # After an attempt
@@ -344,7 +347,7 @@ class ResizeCoordinator:
             awaited = self._wait.complete
             if awaited and newest and newest.path != awaited.path:
                 self._checkpoints.skip(newest)  # SIGTERM may have interrupted it.
-            self._add_local(min(0, self._requested - self._registry.target_local))
+            self._add_local(min(0, self._requested - self._registry.size.target_local))
 
     def judge(
         self, ending: Ending, culprit: WorkerRecord | None, ended: Sequence[WorkerRecord]
@@ -373,7 +376,7 @@ class ResizeCoordinator:
                 )
             self._trial = replace(trial, failures=trial.failures + 1)
             if verdict is Verdict.RETURN:
-                self._registry.grow(-added_local)
+                self._registry.size.grow(-added_local)
                 self._added_local = 0
                 self._requested = NO_LIMIT
                 self._kept = trial.old_size
@@ -386,10 +389,12 @@ class ResizeCoordinator:
         # A machine may or may not have registered its new workers yet.
         returning = Counter(m.host for m in ended if m.host and m.will_return)
         registered = Counter(m.host for m in registry.active() if m.host)
-        local = min(max(0, registry.target_local - added_local), registry.local_capacity)
+        local = min(max(0, registry.size.target_local - added_local), registry.size.local_capacity)
         split = self._config.batch_split
         is_allowed = split is None or size in split.list_sizes()
-        return is_allowed and registry.minimum <= size <= local + (returning | registered).total()
+        return (
+            is_allowed and registry.size.minimum <= size <= local + (returning | registered).total()
+        )
 
     def _note(self, text: str) -> None:
         self._record("note", text=text)

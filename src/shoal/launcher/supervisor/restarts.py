@@ -26,7 +26,8 @@ from shoal.launcher.membership.exit_decision import (
     decide_exit,
 )
 from shoal.launcher.membership.mode import Attempt, Mode, ModeService
-from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.records import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.restart_policy import (
     MIN_PROGRESS_STEPS,
     RESUMABLE,
@@ -241,7 +242,7 @@ class RestartCoordinator:
         attempt = self.modes.attempt
         alive = self.registry.alive()
         leaving = [m for m in [*alive, *self._exited] if m.leave_requested_at is not None]
-        is_smaller = attempt.size > max(len(alive), self.registry.minimum)
+        is_smaller = attempt.size > max(len(alive), self.registry.size.minimum)
         return is_smaller or not all(attempt.has_no_rank(member.name) for member in leaving)
 
     def _handle_stalls(self, now: float) -> None:
@@ -299,11 +300,12 @@ class RestartCoordinator:
     def _await_exits(self, now: float) -> None:
         remaining = [member for member in self._ending if member.alive]
         live = self.registry.live_workers() or set()
-        for member in remaining if now >= self._due_at else ():
-            if member.host and member.name not in live:
-                self.registry.record_exit(member.name, -signal.SIGKILL)
-            else:
-                self._kill(member, "drain")
+        if now >= self._due_at:
+            for member in remaining:
+                if member.host and member.name not in live:
+                    self.registry.record_exit(member.name, -signal.SIGKILL)
+                else:
+                    self._kill(member, "drain")
         if not remaining and all(member in self._exited for member in self._ending):
             self._conclude(now)
 
@@ -492,7 +494,7 @@ class RestartCoordinator:
             is_awaited
             or self.modes.absent_machines
             or not active
-            or local < registry.expected_local
+            or local < registry.size.expected_local
         ):
             return
         size = self._resizes.plan_size()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from shoal.launcher.membership.mode import Attempt
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.membership.watchdog import GRACE_FACTOR, SLOWDOWN_FACTOR
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import hashlib
 import itertools
 import json
@@ -23,7 +22,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from shoal._support.fs import atomic_path, write_json
+from shoal._support.file_versions import KeptVersion, is_directory, name_version, shorten
+from shoal._support.fs import write_json
+from shoal._support.locks import acquire_lock, holding_lock, try_lock
 
 STORE = ".setup"
 # The versions that are not under their own name when set-up has ended.
@@ -60,6 +61,11 @@ class Record:
     left: Version = field(default_factory=Version)
 
     @property
+    def version(self) -> KeptVersion | None:
+        """The run's file, or None if the path was a directory."""
+        return KeptVersion(Path(self.path), Path(self.link)) if self.link else None
+
+    @property
     def is_changed_by_survivor(self) -> bool:
         return not self.writers and read_version(Path(self.path)) != self.left
 
@@ -81,9 +87,7 @@ class KeptFiles:
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         self.directory.mkdir(parents=True, exist_ok=True)
-        with (self.directory / "lock").open("a") as lock:
-            with contextlib.suppress(OSError):  # Some NFS and Lustre mounts have no locks.
-                fcntl.flock(lock, fcntl.LOCK_EX)
+        with holding_lock(self.directory / "lock"):
             yield
 
     def enter(self) -> None:
@@ -91,8 +95,7 @@ class KeptFiles:
         if self._presence is None:
             path = self.directory / f"{self._name}.alive"
             self._presence = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
-            with contextlib.suppress(OSError):
-                fcntl.flock(self._presence, fcntl.LOCK_EX)
+            acquire_lock(self._presence)
 
     def leave(self) -> None:
         if self._presence is not None:
@@ -112,27 +115,12 @@ class KeptFiles:
 
     def keep(self, path: Path) -> Record:
         """Take the file, link or directory at ``path`` into the store, and leave it in place too."""
-        is_directory = path.is_dir() and not path.is_symlink()
-        link = "" if is_directory else str(self._choose_link(path))
+        link = "" if is_directory(path) else str(self._choose_link(path))
         record = Record(str(path), link, users=[self._name], writers=[self._name])
         self.write(record)
-        if link:
-            try:
-                os.link(path, link, follow_symlinks=False)
-            except OSError:  # The file system has no hard links.
-                draft = f"{link}.part"
-                shutil.copy2(path, draft, follow_symlinks=False)
-                os.replace(draft, link)
+        if record.version is not None and not record.version.link():
+            record.version.copy()
         return record
-
-    def detach(self, record: Record, *, with_content: bool) -> None:
-        """Give the path a file of its own, so that a write to it does not reach the kept one."""
-        path = Path(record.path)
-        if record.link and _is_same_file(path, Path(record.link)):
-            with atomic_path(path, fsync=False) as draft:
-                if with_content:
-                    shutil.copyfile(path, draft)
-            shutil.copymode(record.link, path)
 
     def put_back_all(self, open_paths: Collection[Path] = ()) -> None:
         """Put back the files that no other worker's set-up is using, including those of dead workers."""
@@ -161,15 +149,15 @@ class KeptFiles:
             self.put_back(record, is_open=is_open)
         except OSError as error:
             place = f" It is at {record.link}." if record.link else ""
-            name = _shorten(Path(record.path))
+            name = shorten(Path(record.path))
             self._failures.append(f"Could not put back {name} ({error.strerror}).{place}")
 
     def put_back(self, record: Record, *, is_open: bool = False) -> None:
         """Return the run's file to its name. ``is_open`` says that this process is still writing there."""
         path = Path(record.path)
-        if record.link:
-            self._put_back_file(record, is_open)
-            Path(record.link).unlink(missing_ok=True)
+        if record.version is not None:
+            self._put_back_file(record, record.version, is_open)
+            record.version.drop()
         elif not path.is_dir():
             self._move_aside(path, path)
             path.mkdir(parents=True)
@@ -182,7 +170,7 @@ class KeptFiles:
             self._move_aside(path, path)
             self._withdrawn.append(path)
         except OSError as error:
-            self._failures.append(f"Could not remove the invalid {_shorten(path)} ({error}).")
+            self._failures.append(f"Could not remove the invalid {shorten(path)} ({error}).")
 
     def take_message(self, cause: str = "Set-up ran again", *, only_failures: bool = False) -> str:
         """Describe what was done since the last call. Files that set-up wrote unchanged are omitted."""
@@ -196,7 +184,7 @@ class KeptFiles:
         if self._withdrawn:
             sentences.append(f"{cause}. Removed what it wrote: {_list_names(self._withdrawn)}.")
         if self._has_other_versions:
-            sentences.append(f"The other versions are in {_shorten(self._other_versions)}.")
+            sentences.append(f"The other versions are in {shorten(self._other_versions)}.")
         sentences = self._failures if only_failures else sentences + self._failures
         self._restored = []
         self._superseded = []
@@ -205,10 +193,10 @@ class KeptFiles:
         self._has_other_versions = False
         return " ".join(sentences)
 
-    def _put_back_file(self, record: Record, is_open: bool) -> None:
-        path = Path(record.path)
-        earlier = Path(record.link)
-        if _is_same_file(path, earlier):
+    def _put_back_file(self, record: Record, version: KeptVersion, is_open: bool) -> None:
+        path = version.path
+        earlier = version.place
+        if version.is_attached:
             return
         is_unchanged = False
         if path.is_file() and not path.is_symlink() and not earlier.is_symlink():
@@ -222,7 +210,7 @@ class KeptFiles:
             elif is_open and not is_text(earlier):
                 self._move_aside(earlier, path)  # An archive or array cannot be continued.
                 self._failures.append(
-                    f"Set-up ran again and holds a new {_shorten(path)} open, so the run's file was not "
+                    f"Set-up ran again and holds a new {shorten(path)} open, so the run's file was not "
                     'put back. To continue it, open it with "r+" or "a" if it exists.'
                 )
                 return
@@ -234,8 +222,7 @@ class KeptFiles:
                 is_unchanged = size_bytes == earlier.stat().st_size
         elif not (path.is_symlink() and os.path.realpath(path) == _resolve_at(path, earlier)):
             self._move_aside(path, path)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        os.replace(earlier, path)
+        version.put_back()
         if not is_unchanged:
             self._restored.append(path)
 
@@ -247,9 +234,8 @@ class KeptFiles:
         """Store ``file``, if it exists, as another version of ``path``."""
         if not os.path.lexists(file):
             return
-        first = self._other_versions / _shorten(path).lstrip(os.sep)
+        first = name_version(path, self._other_versions)
         names = itertools.chain([str(first)], (f"{first}.{n}" for n in itertools.count(1)))
-        first.parent.mkdir(parents=True, exist_ok=True)
         shutil.move(file, next(name for name in names if not os.path.lexists(name)))
         self._has_other_versions = True
 
@@ -272,10 +258,9 @@ class KeptFiles:
     def _is_alive(self, name: str) -> bool:
         try:
             with (self.directory / f"{name}.alive").open("r+") as file:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            return isinstance(error, BlockingIOError)
-        return False
+                return not try_lock(file)
+        except OSError:  # It has left, or the mount has no locks.
+            return False
 
 
 def read_version(path: Path, size_bytes: int | None = None) -> Version:
@@ -303,7 +288,7 @@ def _read_record(file: Path) -> Record | None:
     except (FileNotFoundError, ValueError):
         return None
     record = Record(**values | {"left": Version(*values["left"])})
-    return record if not record.link or os.path.lexists(record.link) else None
+    return record if record.version is None or record.version.exists else None
 
 
 def _append_survivors_part(path: Path, earlier: Path, left: Version) -> bool:
@@ -353,22 +338,14 @@ def _have_same_start(one: Path, other: Path, size_bytes: int) -> bool:
     return True
 
 
-def _is_same_file(one: Path, other: Path) -> bool:
-    return os.path.lexists(one) and os.path.samestat(one.lstat(), other.lstat())
-
-
 def _resolve_at(path: Path, link: Path) -> str | None:
     """Return where the symbolic link ``link`` would lead if it were at ``path``."""
     return os.path.realpath(path.parent / link.readlink()) if link.is_symlink() else None
 
 
-def _shorten(path: Path) -> str:
-    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
-
-
 def _list_names(paths: list[Path]) -> str:
     """Name the outermost paths."""
     known = set(paths)
-    names = sorted(_shorten(path) for path in known if known.isdisjoint(path.parents))
+    names = sorted(str(shorten(path)) for path in known if known.isdisjoint(path.parents))
     more = f" and {len(names) - _NAMED_FILES} more" if len(names) > _NAMED_FILES else ""
     return ", ".join(names[:_NAMED_FILES]) + more

@@ -25,6 +25,7 @@ from typing import Any
 
 from shoal._support import file_events
 from shoal._support.file_events import Action, Change
+from shoal._support.file_versions import is_directory, list_tree
 from shoal._support.fs import atomic_path
 from shoal._support.heap import list_instances
 from shoal._support.setup_end import end_setup, on_setup_end
@@ -134,10 +135,9 @@ class SetupGuard:
         if os.getpid() != self._pid:
             return
         if change.action is Action.RENAME and (source := change.source) is not None:
-            is_tree = source.is_dir() and not source.is_symlink()
-            if is_tree:
+            if is_directory(source):
                 self._removed_trees.add(source)
-            for path in (source, *(source.rglob("*") if is_tree else ())):
+            for path in list_tree(source):
                 self._prepare(path, Action.REMOVE)
                 self._renamed[change.path / path.relative_to(source)] = path
             if self._kept.read(source) is not None and not os.path.lexists(change.path):
@@ -159,9 +159,8 @@ class SetupGuard:
             if not (destroys and self._is_runs(path, action)):
                 return
         with self._kept.locked():
-            if (
-                self._name != _FORK_SERVER
-            ):  # It never trains, so its first fork puts the files back.
+            # The fork server never trains, so its first fork puts the files back.
+            if self._name != _FORK_SERVER:
                 self._kept.enter()
             record = self._kept.read(path)
             if record is not None and record.link and record.is_changed_by_survivor:
@@ -173,8 +172,8 @@ class SetupGuard:
             record.users = sorted({*record.users, self._name})
             record.writers = sorted({*record.writers, self._name})
             self._kept.write(record)
-            if action in (Action.OVERWRITE, Action.TRUNCATE):
-                self._kept.detach(record, with_content=action is Action.TRUNCATE)
+            if record.version is not None and action in (Action.OVERWRITE, Action.TRUNCATE):
+                record.version.detach(with_content=action is Action.TRUNCATE)
         self._pending.paths.add(path)
 
     def _is_needed_to_resume(self, path: Path) -> bool:
@@ -256,8 +255,9 @@ def find_writers(file: os.stat_result) -> list[int]:
 
 def _flush(descriptors: set[int]) -> None:
     """Write out the buffers of these descriptors, or a header would follow the earlier rows."""
-    kinds = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
-    for file in list_instances(kinds) if descriptors else ():
+    if not descriptors:  # The search goes through the whole heap.
+        return
+    for file in list_instances((io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
         with contextlib.suppress(OSError, ValueError):  # It is closed, or is no file.
             if file.fileno() in descriptors:
                 file.flush()

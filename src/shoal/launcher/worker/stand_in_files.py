@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from shoal._support.file_events import Change
+from shoal._support.file_versions import is_directory
 from shoal._support.worker_env import worker_env
 from shoal.launcher.worker.setup_files import SetupGuard, find_writers
 
@@ -27,7 +28,7 @@ class StandInGuard(SetupGuard):
     def _put_back(self) -> None:
         moved = {new for new, old in self._renamed.items() if old in self._created}
         for path in sorted(self._created | moved):
-            is_tree = path in self._renamed and path.is_dir() and not path.is_symlink()
+            is_tree = path in self._renamed and is_directory(path)
             if is_tree or (path.is_file() and _is_written(path)):
                 self._kept.withdraw(path)
         super()._put_back()

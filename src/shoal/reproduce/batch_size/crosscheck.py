@@ -57,11 +57,12 @@ class CrossCheck:
                     samples = study.analysis.settings.train_samples
                     self._check_fit(f"{curve}, goal {goal.goal.value:g}", fit, own, samples)
         self.searches += len(study.analysis.main.summaries)
-        for key, unit, budget, error in list_best_errors(study) if study.spec.budget.full else ():
-            trials = raw[key.curve, key.global_batch, key.repeat]
-            steps = budget / (1 if unit == "steps" else key.global_batch)
-            best = rederive.best_error(trials, METRIC, study.spec.budget.feasible, steps)
-            self._compare(f"best error of {key} in {budget} {unit}", error, best, 1e-9)
+        if study.spec.budget.full:
+            for key, unit, budget, error in list_best_errors(study):
+                trials = raw[key.curve, key.global_batch, key.repeat]
+                steps = budget / (1 if unit == "steps" else key.global_batch)
+                best = rederive.best_error(trials, METRIC, study.spec.budget.feasible, steps)
+                self._compare(f"best error of {key} in {budget} {unit}", error, best, 1e-9)
 
     def _compare(self, what: str, ours: object, theirs: object, within: float = 1e-12) -> None:
         self.numbers += 1

@@ -177,7 +177,8 @@ def _prefix(events: Mapping[int, Event], needed: int, step: float) -> list[int] 
     count = 0
     for i, event in events.items():
         held.append(i)
-        count += not _infeasible(event, step)
+        if not _infeasible(event, step):
+            count += 1
         if count == needed:
             return held
     return None

@@ -175,10 +175,11 @@ class StudyRunner:
         left = [key for key in searches if self._finished.end_of(key) is None]
         unfinished = {(key.curve, key.global_batch) for key in left}
         points = dict.fromkeys((key.curve, key.global_batch) for key in searches)
-        for curve, batch in points if self._seeds else ():
-            key = SearchKey(curve=curve, global_batch=batch, repeat=CONFIRM)
-            if (curve, batch) not in unfinished and self._needs_confirmation(key):
-                left.append(key)
+        if self._seeds:
+            for curve, batch in points:
+                key = SearchKey(curve=curve, global_batch=batch, repeat=CONFIRM)
+                if (curve, batch) not in unfinished and self._needs_confirmation(key):
+                    left.append(key)
         return left
 
     def _needs_confirmation(self, key: SearchKey) -> bool:

@@ -166,7 +166,8 @@ class RunnerExitPolicy:
             )
         # Kills are normal on spot machines. Only errors and crashes at startup count as failures.
         soon = time.monotonic() - runner.began < _STARTUP_SECONDS
-        self._failures += status > 0 or (soon and status != -signal.SIGKILL)
+        if status > 0 or (soon and status != -signal.SIGKILL):
+            self._failures += 1
         if status < 0:
             name = signal.Signals(-status).name
             logger.warning("A study runner was ended by %s. Starting a replacement.", name)

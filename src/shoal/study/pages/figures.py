@@ -332,9 +332,10 @@ def plot_optima(study: StudyAnalysis) -> Iterator[PageFigure]:
             panel.mark(singles, **vars(style), ms=3.5, alpha=0.5, label="winner of a search")
             means = zip(batches, best, strict=True)
             panel.mark(means, **vars(style), ms=7, mec="white", label="five best trials")
-            for label, line, power in _RULES if name.endswith("lr") else ():
-                values = [best[0] * (batch / batches[0]) ** power for batch in batches]
-                panel.add("plot", batches, values, color=MUTED, lw=1.0, ls=line, label=label)
+            if name.endswith("lr"):
+                for label, line, power in _RULES:
+                    values = [best[0] * (batch / batches[0]) ** power for batch in batches]
+                    panel.add("plot", batches, values, color=MUTED, lw=1.0, ls=line, label=label)
             panels.append(panel)
         span = np.geomspace(batches[0], batches[-1], 60)
         fitted = list(map(fit_effective_lr(list(optima.values())).at, span))

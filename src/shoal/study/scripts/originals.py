@@ -7,7 +7,6 @@ trial's file in place of the user's. Each holds a shared lock on the directory, 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import logging
@@ -17,6 +16,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from shoal._support.locks import acquire_lock, try_lock
 from shoal._support.processes import interrupt_on
 from shoal.check.file_changes import undo_changes
 
@@ -42,7 +42,7 @@ def undoing_writes(directory: Path) -> Iterator[None]:
             yield
         finally:
             os.environ.pop(ORIGINALS_VARIABLE, None)
-            if _lock_alone(lock):
+            if try_lock(lock):
                 _restore(originals)
 
 
@@ -64,25 +64,17 @@ def _open_originals(prefix: str) -> tuple[Path, int]:
         except OSError:  # just removed, or another user's
             continue
         if os.fstat(lock).st_uid == os.getuid():
-            if _lock_alone(lock):
+            if try_lock(lock):
                 _warn_about_killed_command(path)
             else:
-                fcntl.flock(lock, fcntl.LOCK_SH)  # This waits for a restore in progress.
+                acquire_lock(lock, shared=True)  # This waits for a restore in progress.
                 if path.exists():
                     return path, lock
         os.close(lock)
     path = Path(tempfile.mkdtemp(prefix=prefix))
     lock = os.open(path, os.O_RDONLY)
-    fcntl.flock(lock, fcntl.LOCK_SH)
+    acquire_lock(lock, shared=True)
     return path, lock
-
-
-def _lock_alone(lock: int) -> bool:
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def _warn_about_killed_command(originals: Path) -> None:

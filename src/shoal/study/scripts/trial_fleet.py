@@ -26,8 +26,8 @@ from shoal.fleet.fleet import NO_OBJECT, Fleet
 from shoal.fleet.optim.combined import split
 from shoal.fleet.overrides.run_overrides import extend_one_cycle
 from shoal.fleet.state.weights import load_model_state
+from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.batch_policy import Constant
-from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import Batching
 from shoal.fleet.training_step import TrainingStep
 from shoal.scaling.recorded import Settings, list_default_lrs, read_settings
@@ -303,7 +303,7 @@ class TrialFleet(Fleet):
             if self._command.patience:
                 rates = self._session.executor.rates
                 rates.imposed = partial(list, [{"lr": 0.0} for _ in rates.base])
-                self._interrupts = self._loop._has_body and self._awaits_report
+                self._interrupts = self._loop.has_body and self._awaits_report
         return None
 
     def _interrupt(self, source: BatchSource) -> bool:

@@ -143,8 +143,9 @@ def _record_files(request: TrialRequest) -> None:
         originals, originals, note_write
     ).install()
     # Files are restored only when the command ends. A branch replaces whatever the script has loaded.
-    for module, name in _LOADERS if request.branch is None else ():
-        after_import(module, functools.partial(refuse_trained_files, name))
+    if request.branch is None:
+        for module, name in _LOADERS:
+            after_import(module, functools.partial(refuse_trained_files, name))
 
 
 def _run_trial(request: TrialRequest, channel: Connection) -> None:

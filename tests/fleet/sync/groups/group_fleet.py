@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 import shoal
+from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.control.quorum import name_group_quorum
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
@@ -35,6 +36,10 @@ class GroupBoardLink(BoardLink):
         self.group = group
         self.groups = len(boards)
         self.quorum = name_group_quorum(group)
+
+    @property
+    def state(self) -> SupervisorState:
+        return SupervisorState(group_sizes=self.group_sizes, trained_groups=self.trained_groups)
 
     @property
     def group_sizes(self) -> tuple[int, ...]:

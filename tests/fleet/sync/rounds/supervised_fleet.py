@@ -156,7 +156,7 @@ class SupervisedFleet:
 
     def leave(self, name: str) -> dict[str, Any]:
         """Ask a worker to leave and wait until it has."""
-        self.registry.request_leave(name)
+        self.registry.size.request_leave(name)
         return self.result(name)
 
     def kill(self, name: str) -> None:

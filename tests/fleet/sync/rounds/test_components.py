@@ -16,8 +16,10 @@ import shoal
 from shoal.distributed.base import Membership, SyncMetadata, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
+from shoal.fleet.optim.scaling import RateScaling
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.step.buffers import RunningStatistics
+from shoal.fleet.step.executor import StepSettings
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.factory import RoundOptions
@@ -27,7 +29,7 @@ from shoal.fleet.sync.rounds.parameter_server import ParameterServer
 from shoal.fleet.sync.rounds.score import ProbeScorer
 from shoal.fleet.sync.rounds.transport import ChainTransport
 from shoal.fleet.sync.rounds.trigger import TotalCountTrigger
-from shoal.scaling import LearningRate, Unscaled
+from shoal.scaling import Unscaled
 from shoal.sync import (
     EAMSGD,
     EASGD,
@@ -334,8 +336,15 @@ def executor():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     progress = TrainingProgress(commits=0, samples=64)
-    made = LocalStepExecutor(model, optimizer, rule=Unscaled(), clock=LocalProgress(progress))
-    made.rate = LearningRate(rule=Unscaled(), schedule=shoal.schedules.constant())
+    made = LocalStepExecutor(
+        model,
+        optimizer,
+        scaling=RateScaling(Unscaled()),
+        clock=LocalProgress(progress),
+        settings=StepSettings(),
+        on_wait=lambda _: None,
+    )
+    made.update.use_schedule(shoal.schedules.constant())
     yield made
     made.close()
 

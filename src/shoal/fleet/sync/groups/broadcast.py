@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from shoal._support.trees import read_bytes
-from shoal.distributed.base import Membership, SyncPoint, SyncPointWorld, vote
+from shoal.distributed.base import Membership, SyncPoint, SyncPointWorld
 from shoal.distributed.transfer.serialization import ChunkReader, decode, encode
 from shoal.fleet.sync.groups.messages import OperationResult
 from shoal.fleet.sync.rounds.transport import ChainTransport
@@ -63,7 +63,7 @@ def poll_operation(
         line = [source, *(r for r in range(workers) if r != source)]
         transport = ChainTransport(world)
         found = transport.broadcast(row, line, SyncPoint(membership, {}), membership.token)
-        vote(world)
+        world.vote()
     status = OperationStatus(running=holders, blob=found)
     return status, head[2 * workers :].float()
 

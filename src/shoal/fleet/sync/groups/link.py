@@ -5,32 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from shoal.distributed.control.base import SupervisorClient
+from shoal.distributed.control.base import SupervisorClient, SupervisorState
 from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.quorum import GROUPS
 
 
 class GroupLink(SupervisorClient, Protocol):
-    """A worker's link in a run with groups. Its quorum and peers are those of its group.
-
-    Attributes:
-        group: This worker's group index.
-        groups: How many groups the run has.
-        group_sizes: The number of staying workers in each group.
-        trained_groups: The groups with a connected worker that holds their state.
-    """
-
-    group: int
-    groups: int
-    group_sizes: tuple[int, ...]
-    trained_groups: tuple[int, ...]
+    """A worker's link in a run with groups. Its quorum and peers are those of its group."""
 
     def fleet_trained(self) -> bool:
         """Return whether any group has another live worker with committed steps."""
         ...
 
 
-class InterGroupLink:
+class InterGroupLink(SupervisorClient):
     """Adapts a worker's link for the inter-group world. Each reconnection gets a new name.
 
     Attributes:
@@ -46,9 +34,9 @@ class InterGroupLink:
         self.advertise = link.advertise
 
     @property
-    def timeout_scale(self) -> int:
-        """The factor on the fleet's timeouts."""
-        return getattr(self._link, "timeout_scale", 1)
+    def state(self) -> SupervisorState:
+        """The timeouts follow the whole fleet's size. Nothing else concerns the inter-group world."""
+        return SupervisorState(timeout_scale=self._link.state.timeout_scale)
 
     def connect(self) -> ControlClient:
         """Return a new client of the supervisor."""

@@ -111,7 +111,7 @@ class InterGroupConnection:
     ) -> None:
         self.link = InterGroupLink(link, number)
         timing = ElasticTimeouts(patience_seconds=_TIMEOUT_SECONDS)
-        timing = timing.with_options(getattr(link, "timeouts", {}))
+        timing = timing.with_options(link.state.timeouts)
         self.world = ElasticWorld(self.link, timing=timing, device=device)
         # The group's own communicator uses this GPU, and two active ones can deadlock.
         self.world.reduce_on_host()
@@ -253,7 +253,7 @@ class GroupRepresentative:
 
     @property
     def _alive(self) -> tuple[int, ...]:
-        return tuple(group for group, size in enumerate(self.link.group_sizes) if size)
+        return tuple(group for group, size in enumerate(self.link.state.group_sizes) if size)
 
     def _stage(self, connection: InterGroupConnection) -> GroupSyncDriver:
         return self.rounds.stage(
@@ -306,13 +306,15 @@ class GroupRepresentative:
         if waited_seconds < _REGROUP_SECONDS:
             # The supervisor may not have heard yet that a group got the state at the last sync.
             return tuple(
-                sorted({*self.link.trained_groups, *self._entered.intersection(self._alive)})
+                sorted({*self.link.state.trained_groups, *self._entered.intersection(self._alive)})
             )
         if report.operation == "end" or waited_seconds >= _TIMEOUT_SECONDS:
             return ()
         # Such a group may be training its samples, however slowly. If it is dead, hung or cut off, the
         # supervisor takes it off the list. One that has left its loop stays listed until it exits.
-        return tuple(group for group in self.link.trained_groups if not self._ended.get(group))
+        return tuple(
+            group for group in self.link.state.trained_groups if not self._ended.get(group)
+        )
 
     def _sync_until_done(
         self, connection: InterGroupConnection, report: GroupReport

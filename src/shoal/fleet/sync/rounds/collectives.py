@@ -35,7 +35,7 @@ class MessageGather:
         self.key = key
         self._world = world
         self._names = membership.names
-        self._connections = getattr(world, "connections", None)
+        self._connections = world.connections
         (rank,), workers = membership.ranks, membership.workers
         self._rows = message.repeat(workers, 1)
         self._own = self._rows[rank]
@@ -51,7 +51,7 @@ class MessageGather:
     def is_open_in(self, world: SyncPointWorld, names: Iterable[str]) -> bool:
         """Return whether its connections still exist. If so, it must be awaited before it is dropped."""
         is_same = world is self._world and tuple(names) == tuple(self._names)
-        return is_same and getattr(world, "connections", None) == self._connections
+        return is_same and world.connections == self._connections
 
     def wait(self) -> Tensor:
         """Return all ``[workers, bytes]`` messages, or raise ``ExchangeFailed`` if a peer was lost."""

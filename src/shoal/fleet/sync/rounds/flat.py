@@ -236,8 +236,9 @@ class AuxiliaryStateView:
         for group in self._optimizer.param_groups:
             for parameter in group["params"]:
                 state = self._optimizer.state.get(parameter, {})
-                for key in self._expected & _SCALES.keys() - state.keys() if state else ():
-                    state[key] = _initial_buffer(key, parameter, self._optimizer)
+                if state:
+                    for key in self._expected & _SCALES.keys() - state.keys():
+                        state[key] = _initial_buffer(key, parameter, self._optimizer)
                 _reset_nonfinite_scales(state, group)
         for name, value in _named_statistics(self._norm.layers):
             value.copy_(aux_state.statistics[name][0])
@@ -496,10 +497,11 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
         for index, parameter, state in zip(
             self._indices, self._parameters, self._states, strict=True
         ):
-            for key in missing if index >= 0 else ():
-                if not isinstance(state.get(key), Tensor):
-                    state[key] = _initial_buffer(key, parameter, self._optimizer)
-                    self._all[index] = state
+            if index >= 0:
+                for key in missing:
+                    if not isinstance(state.get(key), Tensor):
+                        state[key] = _initial_buffer(key, parameter, self._optimizer)
+                        self._all[index] = state
         self._find_entries()
 
     def _find_entries(self) -> None:

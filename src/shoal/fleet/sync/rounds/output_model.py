@@ -297,12 +297,13 @@ class OutputModelCache:
     def exchange_models(self, wanted: Sequence[Which], exchange: FleetExchange) -> bool:
         """Exchange models inside an open sync point, unless nothing has been trained."""
         step = self.progress.step
-        for which in wanted if step else ():
-            self._last = build_output_model(which, self.rounds, exchange, self.executor, step)
-            final = self.final_state() if self._is_final_served else None
-            if final and which == final.get("which", "mean"):
-                self._last = self.served[which]
-            self.served[which] = self._last
+        if step:
+            for which in wanted:
+                self._last = build_output_model(which, self.rounds, exchange, self.executor, step)
+                final = self.final_state() if self._is_final_served else None
+                if final and which == final.get("which", "mean"):
+                    self._last = self.served[which]
+                self.served[which] = self._last
         exchange.confirm()
         return True
 

@@ -417,7 +417,8 @@ class ParameterServerClient(AsyncRounds):
         return view.value
 
     def _push(self, change: Tensor) -> None:
-        self._number += not self._last.is_open
+        if not self._last.is_open:
+            self._number += 1
         self._last.is_open = True
         self._last.is_rejected |= not bool(finite_rows(change).all())
         self._last.push = Push(

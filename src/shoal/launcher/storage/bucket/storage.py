@@ -7,7 +7,6 @@ keeps its heartbeat until it has done so, and a launcher without workers waits f
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import itertools
 import secrets
 import shutil
@@ -16,6 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from shoal._support.bucket import Bucket, BucketError
+from shoal._support.locks import try_lock
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
@@ -45,9 +45,7 @@ def claim_directory(url: str) -> Iterator[Path]:
     for number in itertools.count(1):
         directory = first.with_name(f"{first.name}~{number}") if number > 1 else first
         with directory.with_name(f".{directory.name}.lock").open("w") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+            if not try_lock(lock):
                 continue
             yield directory
             return

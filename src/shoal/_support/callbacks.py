@@ -1,4 +1,4 @@
-"""Let higher layers react to a session's events."""
+"""Let higher layers react to the events of a lower one."""
 
 from __future__ import annotations
 

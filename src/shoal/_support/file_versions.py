@@ -1,0 +1,117 @@
+"""Keep the earlier version of a file that is about to change, and put it back later.
+
+Three callers undo changes to a user's files. Each decides what to keep, and writes a record of it:
+
+- :mod:`shoal.launcher.worker.kept_files` for a set-up that runs again, while peers may write there too.
+- :mod:`shoal.integrations.save_journal` for a framework's saves, in case the run goes back.
+- :mod:`shoal.check.file_changes` for everything that a check or a trial writes.
+
+A version is kept as a hard link where that suffices, so a large checkpoint costs neither time nor space. If a
+process is killed in any function here, the version is whole at ``path``, at ``place``, or at both.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from shoal._support.fs import atomic_path
+
+
+@dataclass(frozen=True)
+class KeptVersion:
+    """The version of the file or symbolic link ``path`` that is, or will be, at ``place``."""
+
+    path: Path
+    place: Path
+
+    @property
+    def exists(self) -> bool:
+        return os.path.lexists(self.place)
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether both names lead to one file, so that a write to ``path`` changes this version too."""
+        if not (self.exists and os.path.lexists(self.path)):
+            return False
+        return os.path.samestat(self.path.lstat(), self.place.lstat())
+
+    # Keeping
+
+    def link(self) -> bool:
+        """Keep it as a hard link. Return False if the file system has none, or ``place`` is on another."""
+        try:
+            os.link(self.path, self.place, follow_symlinks=False)
+        except OSError:
+            return False
+        return True
+
+    def copy(self) -> None:
+        """Keep a copy, which no later write reaches."""
+        draft = self.place.with_name(f"{self.place.name}.part")
+        try:
+            draft.unlink(missing_ok=True)  # A killed process may have left one.
+            shutil.copy2(self.path, draft, follow_symlinks=False)
+            os.replace(draft, self.place)
+        except OSError:
+            draft.unlink(missing_ok=True)
+            raise
+
+    def take(self) -> None:
+        """Move it to its place and leave an empty file, which the announced removal or write must find."""
+        os.rename(self.path, self.place)
+        self.path.touch(self.place.lstat().st_mode)
+
+    def detach(self, *, with_content: bool) -> None:
+        """Before a write in place, give ``path`` a file of its own. It is empty unless ``with_content``."""
+        if not self.is_attached:
+            return
+        with atomic_path(self.path, fsync=False) as draft:
+            if with_content:
+                shutil.copyfile(self.place, draft)
+        shutil.copymode(self.place, self.path)
+
+    # Restoring
+
+    def put_back(self) -> None:
+        """Return it to its name. A process that has had it open all along goes on writing to it."""
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        os.replace(self.place, self.path)
+
+    def write_back(self) -> None:
+        """Copy it into the file at ``path``, so that other hard links to that file are restored too."""
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(
+            self.place, self.path, follow_symlinks=False
+        )  # copy2 would write into a directory
+        shutil.copystat(self.place, self.path, follow_symlinks=False)
+
+    def drop(self) -> None:
+        self.place.unlink(missing_ok=True)
+
+
+def name_version(path: Path, directory: Path) -> Path:
+    """Return the place of ``path`` in a directory of other versions, and create its parents.
+
+    An undo never deletes a file of the user's. It moves the version that loses to such a directory.
+    """
+    target = directory / str(shorten(path)).lstrip(os.sep)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    return target
+
+
+def shorten(path: Path) -> Path:
+    """Return the path from the working directory, if it lies below that."""
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+
+
+def is_directory(path: Path) -> bool:
+    """A symbolic link to one counts as a file, since it is kept and restored as a link."""
+    return path.is_dir() and not path.is_symlink()
+
+
+def list_tree(path: Path) -> list[Path]:
+    """Return ``path``, and for a directory everything in it. A rename changes all of these."""
+    return [path, *path.rglob("*")] if is_directory(path) else [path]

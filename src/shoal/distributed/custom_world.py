@@ -1,0 +1,50 @@
+"""Let a world that was written for an earlier release serve as a present :class:`World`."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from shoal.distributed.base import CURRENT_NAMES, World, WorldDefaults
+
+_DEFAULTS = WorldDefaults()
+_OPTIONAL_MEMBERS = tuple(name for name in vars(WorldDefaults) if not name.startswith("_"))
+
+
+def complete_world(world: object) -> World:
+    """Return ``world``, or if it lacks an optional member, a view of it that has the default."""
+    _adopt_released_methods(world)
+    if all(hasattr(world, name) for name in _OPTIONAL_MEMBERS):
+        return cast(World, world)
+    return cast(World, _WorldWithDefaults(world))
+
+
+def name_world(world: World) -> str:
+    """Return the name of the class that the user has passed."""
+    given = world.given_world if isinstance(world, _WorldWithDefaults) else world
+    return type(given).__name__
+
+
+class _WorldWithDefaults:
+    """Asks the world at every use, since that may gain a member when it connects."""
+
+    def __init__(self, world: object) -> None:
+        self.given_world = world
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _OPTIONAL_MEMBERS:
+            return getattr(self.given_world, name, getattr(_DEFAULTS, name))
+        return getattr(self.given_world, name)
+
+
+def _adopt_released_methods(world: object) -> None:
+    """Make shoal call the methods that a custom world defines or overrides under a released name."""
+    for released, current in CURRENT_NAMES.items():
+        for owner in (world, *type(world).__mro__):
+            defined = getattr(owner, "__dict__", {})
+            if current in defined:
+                break
+            if released in defined:
+                setattr(owner, current, defined[released])
+                break
+        if hasattr(world, released) and not hasattr(world, current):  # a proxy with __getattr__
+            setattr(world, current, getattr(world, released))
