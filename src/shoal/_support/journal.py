@@ -231,7 +231,7 @@ def _open_for_writing(path: Path) -> int:
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | getattr(os, "O_CLOEXEC", 0)
     while True:
         fd = os.open(path, flags, 0o644)
-        acquire_lock(fd, shared=True)
+        acquire_lock(fd, shared=True, required=False)
         # Compaction may have removed the file while this call waited for the lock.
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(fd), os.stat(path)):

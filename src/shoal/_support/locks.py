@@ -14,11 +14,18 @@ from typing import IO, Any
 File = int | IO[Any]
 
 
-def acquire_lock(file: File, *, shared: bool = False) -> None:
-    """Wait for the lock of an open file. Where there are no locks, go on without one."""
-    with contextlib.suppress(OSError):
+def acquire_lock(file: File, *, shared: bool = False, required: bool = True) -> None:
+    """Wait for the lock of an open file.
+
+    Raises:
+        OSError: There are no locks, and one is ``required``. Otherwise the caller goes on without.
+    """
+    try:
         fcntl = _import_fcntl()
         fcntl.flock(file, fcntl.LOCK_SH if shared else fcntl.LOCK_EX)
+    except OSError:
+        if required:
+            raise
 
 
 def try_lock(file: File, *, shared: bool = False) -> bool:
@@ -42,10 +49,10 @@ def release_lock(file: File) -> None:
 
 
 @contextlib.contextmanager
-def holding_lock(path: Path) -> Iterator[None]:
+def holding_lock(path: Path, *, required: bool = True) -> Iterator[None]:
     """Take turns with other processes through the file at ``path``, which is created if it is missing."""
     with path.open("a") as file:
-        acquire_lock(file)
+        acquire_lock(file, required=required)
         yield
 
 

@@ -87,7 +87,7 @@ class KeptFiles:
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         self.directory.mkdir(parents=True, exist_ok=True)
-        with holding_lock(self.directory / "lock"):
+        with holding_lock(self.directory / "lock", required=False):
             yield
 
     def enter(self) -> None:
@@ -95,7 +95,7 @@ class KeptFiles:
         if self._presence is None:
             path = self.directory / f"{self._name}.alive"
             self._presence = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
-            acquire_lock(self._presence)
+            acquire_lock(self._presence, required=False)
 
     def leave(self) -> None:
         if self._presence is not None:
