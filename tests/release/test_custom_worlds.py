@@ -1,13 +1,16 @@
 """Worlds that were written against the method names of 0.2.0 still take part in training."""
 
+import inspect
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 import shoal
+from shoal.distributed.base import RowExchange
 from shoal.distributed.custom_world import complete_world, name_world
 from shoal.distributed.single import SingleWorld
+from shoal.distributed.socket_meter import SocketMeter
 from shoal.sync import LocalSGD
 
 
@@ -94,3 +97,27 @@ def test_a_member_that_a_world_gains_later_replaces_the_default():
     assert world.rank_store is None and name_world(world) == "SimpleNamespace"
     given.rank_store = "a store"
     assert world.rank_store == "a store"
+
+
+def test_a_property_is_not_evaluated_before_it_is_needed():
+    class Unconnected:
+        @property
+        def min_workers(self):
+            raise RuntimeError("not connected")
+
+        vote = None
+
+    assert complete_world(Unconnected()).vote() is None
+
+
+def test_a_world_with_defaults_keeps_its_row_exchange():
+    given = SimpleNamespace(connect_rows=lambda: None, exchange_rows=lambda row, wait: [row])
+    world = complete_world(given)
+    # From Python 3.12, isinstance() looks the members up in this way.
+    assert inspect.getattr_static(world, "exchange_rows") is given.exchange_rows
+    assert isinstance(world, RowExchange)
+    assert not isinstance(complete_world(SimpleNamespace()), RowExchange)
+
+
+def test_a_socket_meter_takes_a_world_without_connections():
+    assert SocketMeter(SimpleNamespace(), None).look().total == 0

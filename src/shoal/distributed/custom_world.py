@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, cast
 
-from shoal.distributed.base import CURRENT_NAMES, World, WorldDefaults
+from shoal.distributed.base import CURRENT_NAMES, RowExchange, World, WorldDefaults
 
+_MISSING = object()
 _DEFAULTS = WorldDefaults()
 _OPTIONAL_MEMBERS = tuple(name for name in vars(WorldDefaults) if not name.startswith("_"))
 
@@ -13,7 +15,10 @@ _OPTIONAL_MEMBERS = tuple(name for name in vars(WorldDefaults) if not name.start
 def complete_world(world: object) -> World:
     """Return ``world``, or if it lacks an optional member, a view of it that has the default."""
     _adopt_released_methods(world)
-    if all(hasattr(world, name) for name in _OPTIONAL_MEMBERS):
+    # A property is not evaluated, since it may fail until the world has connected.
+    if all(
+        inspect.getattr_static(world, name, _MISSING) is not _MISSING for name in _OPTIONAL_MEMBERS
+    ):
         return cast(World, world)
     return cast(World, _WorldWithDefaults(world))
 
@@ -29,11 +34,15 @@ class _WorldWithDefaults:
 
     def __init__(self, world: object) -> None:
         self.given_world = world
+        if isinstance(world, RowExchange):  # From Python 3.12, that test ignores ``__getattr__``.
+            self.connect_rows = world.connect_rows
+            self.exchange_rows = world.exchange_rows
 
     def __getattr__(self, name: str) -> Any:
-        if name in _OPTIONAL_MEMBERS:
-            return getattr(self.given_world, name, getattr(_DEFAULTS, name))
-        return getattr(self.given_world, name)
+        if name not in _OPTIONAL_MEMBERS:
+            return getattr(self.given_world, name)
+        own = getattr(self.given_world, name, None)
+        return getattr(_DEFAULTS, name) if own is None else own
 
 
 def _adopt_released_methods(world: object) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from shoal.distributed.custom_world import complete_world
 from shoal.distributed.transfer.sockets import own_sockets, socket_bytes
 
 if TYPE_CHECKING:
@@ -55,7 +56,8 @@ class SocketMeter:
     """
 
     def __init__(self, world: World, rounds: _CountingDriver | None) -> None:
-        self._world, self._rounds = world, rounds
+        self._world = complete_world(world)
+        self._rounds = rounds
         self._seen: dict[str, int] = {}
 
     @classmethod
