@@ -3,11 +3,9 @@
 import pytest
 
 from shoal.distributed.control.client import RequestRejected, versions
-from shoal.launcher.membership.registry import (
-    JOIN_BATCH_SECONDS,
-    SHRINK_DELAY_SECONDS,
-    WorkerRegistry,
-)
+from shoal.launcher.membership.barriers import JOIN_BATCH_SECONDS
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.timing import SHRINK_DELAY_SECONDS
 from tests.launcher.supervised import TRAIN, WORKER
 
 pytestmark = pytest.mark.processes

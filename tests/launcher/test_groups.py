@@ -153,8 +153,15 @@ def test_rebalancing_prefers_local_workers():
         remote.record_exit(name, -9)
     member, large, small = remote.size.rebalance()
     assert (member.name, large, small) == ("x3", 1, 0)
-    remote.finish()
-    assert remote.size.rebalance() is None
+
+
+def test_a_finished_run_is_not_rebalanced():
+    registry = WorkerRegistry(start=0, groups=2)
+    registry.admit(4, "far")
+    for name in ("x0", "x2"):
+        registry.record_exit(name, -9)
+    registry.finish()
+    assert registry.size.rebalance() is None
 
 
 def test_sizes_count_active_workers():

@@ -83,9 +83,8 @@ class KeptVersion:
     def write_back(self) -> None:
         """Copy it into the file at ``path``, so that other hard links to that file are restored too."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(
-            self.place, self.path, follow_symlinks=False
-        )  # copy2 would write into a directory
+        # copy2 would write into a directory.
+        shutil.copyfile(self.place, self.path, follow_symlinks=False)
         shutil.copystat(self.place, self.path, follow_symlinks=False)
 
     def drop(self) -> None:

@@ -161,9 +161,8 @@ def main() -> None:
     except PlannedRestart:
         raise
     except Exception as error:
-        if (
-            isinstance(error, ResumableStop) and was_unneeded()
-        ):  # The run ended before it could join.
+        # The run ended before it could join.
+        if isinstance(error, ResumableStop) and was_unneeded():
             raise
         trace.write(
             "error",

@@ -233,8 +233,8 @@ class FleetBuilder:
             self._world,
             name=worker_env.name or f"w{rank}",
             run_dir=run_dir,
-            owns_events=not worker_env.is_launched
-            and rank == "0",  # Otherwise the launcher writes them.
+            # Under `shoal run`, the launcher writes them.
+            owns_events=not worker_env.is_launched and rank == "0",
         )
 
     def _connect_rates(self, session: WorkerSession) -> None:

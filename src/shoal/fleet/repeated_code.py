@@ -48,12 +48,14 @@ class RepeatedCode:
         """Outside the batches, copy a loaded state if the script has to catch up with the peers' place."""
         session = self._session
         peers_epoch = session.progress.completed_epochs
+        # This worker was healed at the top of the very epoch that its peers are in.
         is_in_same_top = session.top.epoch == peers_epoch and not self._rollback.is_pending
         if not (session.epochs.is_behind or is_in_same_top):
             return
         are_peers_in_batches = session.worker_state.begun_epoch == peers_epoch
         if are_peers_in_batches:
             self.before_top(peers_epoch)
+            # The loaded state includes the other ranks' pass through that code, but not this rank's.
             if is_in_same_top or self._are_rank_changes_new:
                 self._rollback.keep_rank_changes()
         elif session.top.are_peers_inside:
@@ -88,6 +90,7 @@ class RepeatedCode:
         trains_later_epoch = peers_collective == "train" and session.progress.epoch > epoch
         if peers_collective == "end" or trains_later_epoch:
             self._repeats_rest_of_body = True
+            # Otherwise the rates have arranged their own rewind, when they were loaded.
             rates_of = session.progress.completed_epochs if session.epochs.is_behind else None
             self._rollback.copy_all(with_rates_of=rates_of, is_loaded=True)
             self._rollback.keep_rank_changes()

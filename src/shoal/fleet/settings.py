@@ -1,7 +1,7 @@
 """Resolve the arguments of ``shoal.init`` and the launcher's overrides into the settings of one fleet.
 
-Nothing here changes the model, the process or a file, or calls another worker. So an invalid setting is
-reported before anything has happened.
+Nothing here changes the model, the process or a file, or calls another worker. What depends on the world,
+such as a conflict with ``--groups`` or an occupied run directory, is checked by :mod:`.builder`.
 """
 
 from __future__ import annotations

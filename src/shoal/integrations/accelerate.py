@@ -705,9 +705,8 @@ class Accelerator(FleetAccelerator):
         return super().gather_values(value, call, is_per_sample=is_per_sample)
 
     def wait_for_everyone(self) -> None:
-        if (
-            self._has_left_epochs and worker_env.is_sharded_run
-        ):  # A save of the final model usually follows.
+        # A save of the final model usually follows.
+        if self._has_left_epochs and worker_env.is_sharded_run:
             self._finish_epochs()
         super().wait_for_everyone()
 

@@ -417,9 +417,8 @@ def _summarize_workers(
             )
             found.append((first_step, worker))
     if len(found) == 1 and any(to_float(row.get("workers")) > 1 for row in chain):
-        return (
-            replace(found[0][1], samples=None),
-        )  # a virtual world runs several ranks in one process
+        # A virtual world runs several ranks in one process.
+        return (replace(found[0][1], samples=None),)
     return tuple(worker for _, worker in sorted(found, key=lambda pair: pair[0]))
 
 

@@ -245,9 +245,8 @@ class Checkpointer:
         is_large = sum(t.nbytes for t in list_tensors(tree)) >= LARGE_STATE_BYTES
         tree = self._frozen.mark(tree, is_awaited=wait)
         self._throttle = CpuThrottle(spent_seconds=time.thread_time() - started)
-        if (
-            wait or not is_large
-        ):  # The limit only keeps a long write from slowing the steps beside it.
+        # The throttle only keeps a long write from slowing the steps beside it.
+        if wait or not is_large:
             self._throttle.lifted.set()
         self._is_abandoned = False
         self._is_awaited = wait
@@ -393,7 +392,7 @@ class Checkpointer:
             write_checkpoint(
                 tree, part, self._on_progress, self._threads, is_provisional=self._is_provisional
             )
-            if _is_up_to_date(final, tree):
+            if _is_up_to_date(final, tree):  # Another writer has stored this state meanwhile.
                 shutil.rmtree(part)
                 self._is_provisional = False
                 return

@@ -345,7 +345,8 @@ class WorkerState:
         A GPU may have no room for a copy, and the threads that write or send it do not use streams.
 
         Args:
-            share_frozen: for a checkpoint: refer to large frozen parameters instead of copying them.
+            share_frozen: the copy is for a checkpoint. It refers to large frozen parameters instead of
+                copying them, and leaves out non-persistent buffers.
         """
         # The reserved room has none for frozen parameters.
         reserved = self._staging if share_frozen else None
@@ -376,7 +377,7 @@ class WorkerState:
         extra = save_parts(self.parts.list_shared(Origin.PROTOCOL, Origin.SCRIPT))
         # Checkpoints leave the non-persistent buffers out, as state_dict does.
         model = self._model.save(with_nonpersistent=not for_checkpoint)
-        if self.progress.step:
+        if self.progress.step:  # By now the script has its schedulers, which need no registration.
             self.executor.rates.finder.search(is_thorough=True)
         extra |= save_parts(self.parts.list_shared(Origin.MODEL))
         tree = {
@@ -541,7 +542,8 @@ class WorkerState:
         state, versions = early
         self.executor.rates.undo_setup()
         self._model.resume_trainable(state)
-        # The others are schedulers and a framework's state, which may have this rank's own values.
+        # Load again only what the script has registered itself, and what is equal on all ranks. The other
+        # parts, which these three options mark, are schedulers and a framework's state.
         declared = [p for p in self.parts.list_shared(Origin.SCRIPT) if p.on_unequal is None]
         names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
         with self._keeping_own_buffers():
@@ -603,6 +605,8 @@ class WorkerState:
         self._adopt_base_lrs(
             state, known_groups, from_peer=from_peer, has_resumed_itself=has_resumed_itself
         )
+        # A peer runs the same script, so its frozen layers are right. A checkpoint's may be outdated by an
+        # edit. Before the loop, the set-up may still freeze layers, so `begin_training` decides.
         if self.is_training and from_peer:
             self._model.initially_trainable = state["initially_trainable"]
             self._model.set_trainable(state["trainable"])

@@ -218,7 +218,8 @@ class WorkerSession:
                 yield
         except ResumableStop:
             is_whole = is_boundary or not self.saver.may_have_swapped_weights
-            if commits >= 0 and is_whole and not self._has_abandoned_epoch:
+            has_state = commits >= 0  # A new worker has -1 until its first quorum.
+            if has_state and is_whole and not self._has_abandoned_epoch:
                 self.checkpoint_before_stop()
             raise
 
@@ -228,15 +229,17 @@ class WorkerSession:
         previous = self.membership
         workers_before = progress.workers
         commits, lineage = self._before_quorum
+        had_state = commits >= 0  # A new worker has -1 until its first quorum.
         self.member.membership = membership
         self._communication = Communication.IDLE
         self.recorder.changes += self.world.take_changes()
         progress.workers = membership.workers
-        if self.executor.replica_size > 1 and commits >= 0 and progress.lineage != lineage:
+        if self.executor.replica_size > 1 and had_state and progress.lineage != lineage:
             self.rank_state.held_rank = None  # While it was a spare, another worker had its rank.
         self.rank_state.follow(membership, is_loaded=progress.lineage != lineage)
         has_first_shard = self.executor.sharded is None or self.executor.sharded.shard == 0
-        if commits < 0 <= self.worker_state.resumed_from and has_first_shard:
+        has_read_checkpoint = not had_state and self.worker_state.resumed_from >= 0
+        if has_read_checkpoint and has_first_shard:
             self.recorder.event({"kind": "resume", "step": progress.step})
             self.recorder.changes += resize_on_resume(workers_before, membership.workers)
         if previous is None or previous.names != membership.names:

@@ -89,6 +89,7 @@ class BackwardPasses:
             is_skipped = False
         elif attempt.has_script_calls:
             # The peers' backward passes may wait for this one's collectives, so it runs if it can.
+            # An empty batch's NaN cannot be muted. `StepCollectives` then adds zeros for this worker.
             is_skipped = (is_empty and not is_finite) or not loss.requires_grad
         else:
             is_skipped = is_muted
@@ -186,7 +187,7 @@ class BackwardPasses:
     def _add_squared_gradient(
         self, attempt: StepAttempt, before: Tensor, *, samples: int, weight: float, scale: float
     ) -> None:
-        """Count the micro-batch's own gradient g, which has entered the sum as scale * weight / samples * g."""
+        """Count a micro-batch's gradient, which has entered the sum times scale * weight / attempt.samples."""
         in_buckets = float(torch.linalg.vector_norm(self._copy_buckets() - before))
         elsewhere = measure_squared_norm(self._reducer.last_unbucketed.values()) ** 0.5
         if weight:

@@ -284,9 +284,8 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def on_validation_start(self) -> None:
         self._is_evaluating = True
-        if (
-            worker_env.is_adapted and self._workers is None
-        ):  # A sum over all workers would repeat the samples.
+        # A sum over all workers would repeat the samples.
+        if worker_env.is_adapted and self._workers is None:
             self._evaluation.enter_context(default_group.assuming_position(0, 1))
 
     def on_validation_end(self) -> None:
@@ -929,9 +928,8 @@ def _require_all_ranks(run: TrainerRun) -> None:
 
 
 def _warn_about_shards(finding: str) -> None:
-    if (
-        worker_env.is_adapted
-    ):  # Its user may not own the script. Workers whose data differ still raise.
+    # Its user may not own the script. Workers whose data differ still raise.
+    if worker_env.is_adapted:
         return
     _log.warning(
         "%s. If it selects a shard of the data without a DistributedSampler, training and metrics miss "

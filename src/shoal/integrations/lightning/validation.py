@@ -104,10 +104,9 @@ class ElasticValidationLoop(_EvaluationLoop):
         metrics = find_metrics(module)
         self._note_updates()
         if not shared.is_first:
+            # All workers have the state from earlier passes. It counts once.
             for name in self.metric_names:
-                metrics[
-                    name
-                ].reset()  # All workers have the state from earlier passes. It counts once.
+                metrics[name].reset()
 
         def report() -> Any:
             self._note_updates()

@@ -98,7 +98,9 @@ class StartBarriers:
             if member is not None and not member.at_barrier:
                 member.at_barrier = True
                 setup_seconds = self._table.clock() - member.started_at
-                if setup_seconds > LONG_SETUP_SECONDS and not self._table.state.fleet:
+                # For a script's later fleets, that time would include the training of the earlier ones.
+                is_first_fleet = self._table.state.fleet == 0
+                if setup_seconds > LONG_SETUP_SECONDS and is_first_fleet:
                     self.replacement_seconds = max(self.replacement_seconds, 2 * setup_seconds)
                 self._table.notify()
             end = self._table.clock() + seconds

@@ -17,7 +17,9 @@ KEPT_EXITS = 128
 
 
 class WorkerTable:
-    """Thread-safe. Hold :attr:`changed` to change a record or the run's state, and then call :meth:`notify`.
+    """The workers' records and the run's state, which the supervisor's threads share.
+
+    Hold :attr:`changed` to insert, change or forget any of them, and then call :meth:`notify`.
 
     Args:
         groups: None in a run without groups.
