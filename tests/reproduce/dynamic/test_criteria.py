@@ -31,7 +31,8 @@ def by_id(claims):
 
 def judge_quadratic(peaks):
     found = {
-        at: LossResponse([peaks[name]], peaks["update_variance"]) for name, at in PLACES.items()
+        at: LossResponse([peaks[name]], peaks["update_variance"], rates=[])
+        for name, at in PLACES.items()
     }
     return [PAPER.claims[f"T{n}"].judge(found) for n in range(1, 7)]
 

@@ -157,12 +157,8 @@ def test_noise_based_rule_has_separate_state_per_seed(task: DigitsTask) -> None:
     assert linear.schedule_done == 1
 
 
-def test_all_baselines_are_listed_with_pilot_values() -> None:
+def test_all_baselines_are_listed() -> None:
     assert len(FULL["methods"]) == 13
-    assert {name for name, own in FULL["methods"].items() if "pilot" not in own} == {
-        "LEGW",
-        "AdaScale",
-    }
     assert digits.list_batches(FULL)[:6] == [8, 8, 128, 128, 8, 8]
 
 

@@ -54,6 +54,7 @@ def test_command_writes_files_and_prints_results(
         "result.json",
         "report.html",
         "figures/quadratic.svg",
+        "figures/ramp.svg",
         "figures/spikes.svg",
         "figures/accuracies.svg",
         "figures/short.svg",

@@ -167,12 +167,10 @@ def _report_main(context: ExperimentContext, results: Results, seeds: list[int])
         heights = place + np.linspace(-0.22, 0.22, len(accuracy))
         dots.mark(zip(accuracy, heights, strict=True), "o", color=color, markersize=4.5, alpha=0.75)
         dots.plot([(accuracy.mean(), place + end) for end in (-0.36, 0.36)], color=color, lw=2.4)
-        pilot = method.get("pilot", {})
         spike = results[name]["spike"].mean()
-        row = (name, _format_accuracy(results[name]["accuracy"]), pilot.get("accuracy"))
-        row += (results[name]["test_loss"], pilot.get("test_loss"))
+        row = (name, _format_accuracy(results[name]["accuracy"]), results[name]["test_loss"])
         spike = None if np.isnan(spike) else "inf" if np.isinf(spike) else spike
-        rows.append((*row, spike, pilot.get("spike")))
+        rows.append((*row, spike))
     context.table("digits", rows, seeds=seeds, last_seed=seeds[-1])
     quoted = {
         key: {metric: np.mean(results[name][metric]) for metric in _QUOTED_METRICS}
@@ -193,10 +191,9 @@ def _report_short(context: ExperimentContext, results: Results) -> None:
     raw = context.raw["digits_short"] = {}
     for index, epochs in enumerate(context.settings["short_epochs"]):
         found = raw[epochs] = {name: results[f"{epochs} epochs, {name}"] for name in methods}
-        columns += [f"{epochs} epochs, acc % (sd)", "pilot"]
+        columns.append(f"{epochs} epochs, acc % (sd)")
         for name, row in rows.items():
-            pilot = methods[name].get("pilot", {}).get(str(epochs))
-            row += [_format_accuracy(found[name]["accuracy"]), pilot]
+            row.append(_format_accuracy(found[name]["accuracy"]))
         means = [(own["accuracy"].mean(), place) for place, own in enumerate(found.values())]
         panel.mark(means, "D" if index % 2 else "o", label=f"{epochs} epochs")
     context.table("short", rows.values(), columns)

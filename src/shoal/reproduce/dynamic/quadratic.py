@@ -12,6 +12,8 @@ from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
 from shoal.scaling import schedules
 from shoal.scaling.registry import by_name
 
+_STEPS_BEFORE = 20
+
 
 class LossResponse(NamedTuple):
     """The expected loss after a change in the worker count.
@@ -19,10 +21,12 @@ class LossResponse(NamedTuple):
     Attributes:
         losses: Expected loss after each step since the change, relative to the loss before it.
         update_variance: Variance of the first update after the change over that of the last before.
+        rates: The learning rate of each step since the change, relative to the last before.
     """
 
     losses: list[float]
     update_variance: float
+    rates: list[float]
 
 
 Responses = Mapping[tuple[int, int, str], LossResponse]
@@ -39,6 +43,7 @@ def compute_response(settings: Settings, before: int, after: int, rule: str) -> 
     moments = NoisyQuadratic().moments()
     losses: list[float] = []
     updates: list[float] = []
+    rates: list[float] = []
     for workers in [before] * change + [after] * settings["peak_steps"]:
         batch = workers * local_batch
         rate = scheduler.next(batch)
@@ -50,7 +55,12 @@ def compute_response(settings: Settings, before: int, after: int, rule: str) -> 
         if scheduler.step >= change:  # The last step before the change is the baseline.
             losses.append(moments.loss)
             updates.append(lr**2 * moments.buffer_variance)
-    return LossResponse([loss / losses[0] for loss in losses[1:]], updates[1] / updates[0])
+            rates.append(lr)
+    return LossResponse(
+        losses=[loss / losses[0] for loss in losses[1:]],
+        update_variance=updates[1] / updates[0],
+        rates=[rate / rates[0] for rate in rates[1:]],
+    )
 
 
 def run_quadratic(context: ExperimentContext) -> None:
@@ -71,6 +81,19 @@ def run_quadratic(context: ExperimentContext) -> None:
             losses = responses[*shown["change"], rule].losses
             panel.plot(enumerate(losses[: settings["plotted_steps"]]), label=rule)
         panel.add("axhline", 1, color="C4", linewidth=0.8, zorder=0)
+    _draw_ramp(context, responses)
+
+
+def _draw_ramp(context: ExperimentContext, responses: Responses) -> None:
+    """Show the rate beside the loss, from a few steps before the change."""
+    shown = context.settings["ramp"]
+    steps = context.settings["plotted_steps"]
+    before = [1.0] * _STEPS_BEFORE
+    rates, losses = context.figure("ramp")
+    for label, rule in shown["rules"].items():
+        response = responses[*shown["change"], rule]
+        rates.plot(enumerate(before + response.rates[:steps], -_STEPS_BEFORE), label=label)
+        losses.plot(enumerate(before + response.losses[:steps], -_STEPS_BEFORE), label=label)
 
 
 def measure_peak(responses: Responses, before: int, after: int, rule: str) -> Measurement:
