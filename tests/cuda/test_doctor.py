@@ -24,7 +24,7 @@ def test_a_sound_machine_passes(tmp_path, gpus, passed):
 
 def test_a_gpu_without_free_memory_fails_with_its_cause(tmp_path):
     output = run(DOCTOR, tmp_path, 2, exit_code=2, TMPDIR=tmp_path, CUDA_STAND_IN_MEMORY_BYTES=1024)
-    (failure,) = (line for line in output.splitlines() if line.startswith("TRAP"))
+    (failure,) = (line for line in output.splitlines() if line.startswith("FAIL"))
     assert "one worker" in failure and "out of memory" in failure
     assert "0 passed, 1 failed, 6 skipped." in output
     (log,) = tmp_path.glob("shoal-doctor-*/one-worker/run/logs/w0.log")

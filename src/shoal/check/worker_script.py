@@ -43,7 +43,7 @@ _GUARDS = Patch(
 )
 _SEEDS = Patch(
     "`torch.manual_seed`",
-    active="In the survey of `shoal check`",
+    active="In the first, short run of `shoal check`",
     purpose="Adds 1 to the script's seed, to see whether training follows it.",
 )
 

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
     from shoal.check.doctor.diagnose import Check, Outlook
 
-TRAP_EXIT = 2
+FAILED_EXIT = 2
 _LABELS = {
     "ok": ("ok", None),
     "skip": ("skip", "yellow"),
     "warn": ("warn", "yellow"),
-    "trap": ("TRAP", "red"),
+    "trap": ("FAIL", "red"),
 }
 
 
@@ -42,7 +42,7 @@ def doctor(
         ),
     ] = False,
 ) -> None:
-    """Check this machine and a run for problems. Exits with 2 if a check fails (TRAP).
+    """Check this machine and a run for problems. Exits with 2 if a check fails.
 
     Covers versions, threads, ports, batch sizes and BatchNorm, and shows the learning rate with one
     worker more or fewer.
@@ -76,7 +76,7 @@ def doctor(
         _print_checks(checks)
         _print_rates(rates, config.get("workers"))
     if level == "trap":
-        raise typer.Exit(TRAP_EXIT)
+        raise typer.Exit(FAILED_EXIT)
 
 
 def _qualify_gpus(run: Path | None, *, as_json: bool) -> None:
@@ -112,7 +112,7 @@ def _qualify_gpus(run: Path | None, *, as_json: bool) -> None:
         if logs:
             echo(f"The logs are in {logs}. For a bug report, attach them and paste this output.")
     if level == "trap":
-        raise typer.Exit(TRAP_EXIT)
+        raise typer.Exit(FAILED_EXIT)
 
 
 def _print_checks(checks: Sequence[Check]) -> None:

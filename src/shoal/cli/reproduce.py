@@ -40,7 +40,9 @@ Processes = Annotated[
 OnlyClaims = Annotated[
     list[str] | None,
     typer.Option(
-        "--only", metavar="ID", help="Run only this experiment, or this claim's. Repeatable."
+        "--only",
+        metavar="ID",
+        help="Run only this experiment, or this claim's. The papers' guides list the ids. Repeatable.",
     ),
 ]
 LongFlag = Annotated[bool, typer.Option("--long", help="Add the Fashion-MNIST runs (resumable).")]
@@ -118,7 +120,12 @@ def batch_size(
 
 @reproduce.command("leader")
 def leader(
-    is_quick: Annotated[bool, typer.Option("--quick", help="Run only E1-E6 and E12-E14.")] = False,
+    is_quick: Annotated[
+        bool,
+        typer.Option(
+            "--quick", help="Run only the analytic problems and the checks on simulated workers."
+        ),
+    ] = False,
     is_long: LongFlag = False,
     directory: OutDirectory = Path("reproduce-out/leader"),
     as_json: JsonFlag = False,

@@ -113,8 +113,8 @@ def run(
             "--workers",
             metavar="N|MIN:MAX",
             help=(
-                "Start N workers, or start MAX and continue with at least MIN. `auto` is the "
-                "number of GPUs, or else of cores."
+                "Start N workers and allow any size later, or start MAX and keep the size between "
+                "MIN and MAX. `auto` is the number of GPUs, or else of cores."
             ),
             rich_help_panel=_WORKERS,
         ),
@@ -241,7 +241,7 @@ def run(
         typer.Option(
             "--coordinator-port",
             help="Has no effect. Quorums use --port.",
-            rich_help_panel=_MACHINES,
+            hidden=True,
         ),
     ] = 0,
     max_restarts: Annotated[

@@ -109,7 +109,7 @@ def test_a_split_batch_needs_no_scaling_rule_and_shows_its_shares(run_dir: Path)
     assert "96 samples at a time" in found(checks, "batch norm").value
 
 
-TRAPS: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
+FAILURES: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
     ("torch of the run", {"versions": {"torch": "2.12.0"}}, {}, "2.12.0 in the run", "torch==2.12"),
     ("shoal of the run", {"versions": {"shoal": "9.0"}}, {}, "9.0 in the run, 0.1.0", "shoal==9.0"),
     ("torch", {}, {"versions": {**MACHINE.versions, "torch": None}}, "not installed", "pip"),
@@ -142,7 +142,7 @@ TRAPS: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("name", "config", "facts", "value", "fix"), TRAPS)
+@pytest.mark.parametrize(("name", "config", "facts", "value", "fix"), FAILURES)
 def test_traps(
     run_dir: Path,
     name: str,
@@ -363,7 +363,7 @@ def test_command_prints_checks_and_learning_rates(run_dir: Path) -> None:
     result = verb(str(run_dir))
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
-    assert all(line.startswith(("ok", "warn", "TRAP")) for line in lines[: lines.index("")])
+    assert all(line.startswith(("ok", "warn", "FAIL")) for line in lines[: lines.index("")])
     rates = [line.split() for line in lines[lines.index("") + 2 :]]
     assert rates == [
         ["1", "64", "0.02", "0.02", "-"],
@@ -377,7 +377,7 @@ def test_command_exit_codes(run_dir: Path) -> None:
     (run_dir / "run.json").write_text(json.dumps(changed(micro_batch=1)))
     result = verb(str(run_dir))
     assert result.exit_code == 2
-    assert [line for line in result.stdout.splitlines() if line.startswith("TRAP")]
+    assert [line for line in result.stdout.splitlines() if line.startswith("FAIL")]
     (run_dir / "run.json").write_text(json.dumps(changed(micro_batch=4)))
     assert verb(str(run_dir)).exit_code == 0
 

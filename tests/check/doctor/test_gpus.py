@@ -77,7 +77,7 @@ def test_the_summary_has_what_a_bug_report_needs(machine, capsys, tmp_path, monk
     assert main(["doctor", "--gpus"]) == 2
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     expected = {f"{name} {value}" for name, value in FACTS["libraries"].items()}
-    expected |= {"GPUs 3 x H100 (80 GiB)", "ok sum on 3", "TRAP join w1 hung"}
+    expected |= {"GPUs 3 x H100 (80 GiB)", "ok sum on 3", "FAIL join w1 hung"}
     expected |= {
         "skip two sharded replicas needs 4 GPUs, found 3",
         "5 passed, 1 failed, 1 skipped.",
