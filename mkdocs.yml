@@ -4,7 +4,6 @@ site_dir: build/site
 use_directory_urls: false
 exclude_docs: |
   *.py
-  *.template
   *.toml
   __pycache__/
 hooks:
@@ -46,49 +45,31 @@ nav:
   - Start:
       - tutorial.md
       - concepts.md
-      - failure.md
-      - gpu.md
-      - tools.md
-      - restart.md
-      - Frameworks: frameworks.md
-      - torchrun.md
-      - resizing.md
-  - Porting guide:
-      - The training loop: porting.md
+  - Guides:
+      - Trainers: trainers.md
+      - porting.md
       - state.md
       - data.md
       - loops.md
       - sharding.md
-      - Trainers: trainers.md
-      - debugging.md
-  - Clusters:
+      - Restart mode: restart.md
+      - Resizing: resizing.md
       - clusters.md
-      - spot.md
-      - schedulers.md
-      - monitoring.md
       - sync-rules.md
-      - security.md
-  - Choosing settings:
-      - advice.md
-      - studies.md
-      - recipes.md
+      - Advice and studies: advice.md
+      - gpu.md
+      - debugging.md
   - Papers:
       - papers/dynamic-sgd.md
-      - papers/leader-sgd.md
+      - Leader SGD: papers/leader-sgd.md
       - Batch size (Shallue et al.): papers/batch-size.md
+      - papers/reproducing.md
   - Reference:
       - limits.md
       - results.md
-      - Behavior in detail:
-          - reference/restart.md
-          - reference/ddp.md
-          - reference/loops.md
-          - reference/state.md
-          - reference/trainers.md
-          - reference/sharding.md
-          - reference/check.md
-          - reference/clusters.md
-          - reference/advice.md
+      - reference/scripts.md
+      - reference/launcher.md
+      - security.md
       - cli.md
       - API reference:
           - Overview: api.md
@@ -108,8 +89,6 @@ nav:
           - api/data.md
           - api/errors.md
       - formats.md
-      - combinations.md
-      - patches.md
       - changelog.md
   - Development:
       - architecture.md

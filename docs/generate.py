@@ -1,11 +1,10 @@
-"""Generate the reference pages, and frameworks.md from its tests. ``make docs`` runs this."""
+"""Generate the reference pages, and the marked sections of other pages. ``make docs`` runs this."""
 
 import importlib
 import inspect
 import pkgutil
 import re
 import runpy
-import string
 import textwrap
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -19,7 +18,14 @@ from shoal.distributed.elastic import timeouts
 from shoal.recipes.config import read_catalog
 from shoal.sync.conflicts import CONFLICTS
 
+DOCS = Path(__file__).parent
 NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
+SECTION = re.compile(
+    r"(?P<start><!-- docs/generate.py writes the section (?P<name>\w+)\. -->)"
+    r".*?(?P<end><!-- The section ends here\. -->)",
+    flags=re.DOTALL,
+)
+WITH_SECTIONS = ("architecture.md", "limits.md", "restart.md")
 
 
 class Subject(NamedTuple):
@@ -115,7 +121,7 @@ API = {
     ),
     "studies": Subject(
         "Studies and reports",
-        "Workloads and search spaces for [studies](studies.md), and a run's report.",
+        "Workloads and search spaces for [studies](advice.md#batch-size-studies), and a run's report.",
         qualify("shoal", "study.Workload study.StudySpec study recipes report"),
     ),
     "data": Subject(
@@ -283,12 +289,8 @@ def describe_recipes() -> Iterator[str]:
 
 
 def describe_conflicts() -> Iterator[str]:
-    yield (
-        "[Sync rules](sync-rules.md), triggers, groups and kinds of data work together, except for the "
-        "pairs below. Real runs and the simulator refuse those with this reason and advice."
-    )
     for title, is_inherent in (("Excluded by definition", True), ("Not implemented", False)):
-        yield f"## {title}"
+        yield f"### {title}"
         rows = ["| Feature | With | Reason | Instead |", "|---|---|---|---|"]
         for one in CONFLICTS:
             if one.is_inherent == is_inherent:
@@ -298,7 +300,6 @@ def describe_conflicts() -> Iterator[str]:
 
 
 def describe_patches() -> Iterator[str]:
-    yield "shoal makes these changes to torch, Python and the frameworks."
     root = Path(shoal.__file__).parent
     rows = ["| What | When | Why |", "|---|---|---|"]
     for path in sorted(root.rglob("*.py")):
@@ -313,28 +314,45 @@ def describe_patches() -> Iterator[str]:
     yield "\n".join(dict.fromkeys(rows))
 
 
-def describe_frameworks() -> str:
-    here = Path(__file__).parent
-    table = runpy.run_path(str(here.parent / "tests" / "frameworks" / "table.py"))
-    events, modes, frameworks = table["Event"], table["Mode"], table["FRAMEWORKS"]
+def read_framework_tests() -> dict[str, Any]:
+    return runpy.run_path(str(DOCS.parent / "tests" / "frameworks" / "table.py"))
+
+
+def describe_frameworks() -> Iterator[str]:
+    table = read_framework_tests()
+    events = table["Event"]
     rows = [["Script", *(event.value for event in events)], ["---"] * (len(events) + 1)]
     for framework, mode in table["ROWS"]:
         cells = ["Keeps its size" if framework.refuses(event) else "Same" for event in events]
         rows.append([f"{framework.title}, {mode.value}", *cells])
-    unedited = [
-        f"### {framework.title}\n\n```sh\n{framework.format_command(modes.UNEDITED)}\n```"
-        for framework in frameworks
-    ]
-    kinds = frameworks[0], next(one for one in frameworks if not one.is_plain_loop)
-    ported = [one.format_command(mode) for one in kinds for mode in (modes.PORTED, modes.SHARDED)]
-    adapted = [one.format_command(modes.ADAPTED) for one in frameworks if one.adapt]
-    template = string.Template((here / "frameworks.template").read_text().strip())
-    return template.substitute(
-        table="\n".join(f"| {' | '.join(row)} |" for row in rows),
-        unedited="\n\n".join(unedited),
-        adapted="\n".join(["```sh", *dict.fromkeys(adapted), "```"]),
-        ported="\n".join(["```sh", *ported, "```"]),
-    )
+    yield "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def describe_restart_commands() -> Iterator[str]:
+    table = read_framework_tests()
+    titles: dict[str, list[str]] = {}  # Some frameworks share a command.
+    for framework in table["FRAMEWORKS"]:
+        command = framework.format_command(table["Mode"].UNEDITED)
+        titles.setdefault(command, []).append(framework.title)
+    commands = [f"# {', and '.join(names)}\n{command}" for command, names in titles.items()]
+    yield "```sh\n" + "\n\n".join(commands) + "\n```"
+
+
+SECTIONS = {
+    "commands": describe_restart_commands,
+    "conflicts": describe_conflicts,
+    "frameworks": describe_frameworks,
+    "patches": describe_patches,
+}
+
+
+def fill_sections(name: str) -> str:
+    """Return a hand-written page with its generated sections rewritten."""
+
+    def fill(found: re.Match[str]) -> str:
+        return "\n\n".join([found["start"], *SECTIONS[found["name"]](), found["end"]])
+
+    return SECTION.sub(fill, (DOCS / name).read_text(encoding="utf-8"))
 
 
 def render_pages() -> dict[str, str]:
@@ -350,13 +368,11 @@ def render_pages() -> dict[str, str]:
             *describe_recipes(),
         ],
         **describe_api(),
-        "combinations.md": ["# What combines", NOTICE, *describe_conflicts()],
-        "frameworks.md": ["# What works with each framework", NOTICE, describe_frameworks()],
-        "patches.md": ["# What shoal patches", NOTICE, *describe_patches()],
     }
-    return {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}
+    generated = {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}
+    return generated | {name: fill_sections(name) for name in WITH_SECTIONS}
 
 
 if __name__ == "__main__":
     for name, text in render_pages().items():
-        (Path(__file__).parent / name).write_text(text, encoding="utf-8")
+        (DOCS / name).write_text(text, encoding="utf-8")

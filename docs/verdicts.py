@@ -1,4 +1,4 @@
-"""Write the measured tables of the papers' guides and of results.md from the stored results.
+"""Write the measured tables of the papers' guides from the stored results.
 
 A page names each table in a comment above it. ``papers/claims.toml`` has the wording of the claims.
 The README's count of the verdicts is rewritten too.
@@ -25,7 +25,7 @@ from shoal.reproduce.paper import ClaimResult, ClaimVerdict, Paper, load_paper
 from shoal.reproduce.result import ReproductionResult, format_value
 
 DOCS = Path(__file__).parent
-PAGES = [DOCS / "results.md", *sorted(DOCS.glob("papers/*.md"))]
+PAGES = sorted(DOCS.glob("papers/*.md"))
 TABLE = re.compile(r"(<!-- docs/verdicts.py writes the table (\S+)\. -->\n\n)(?:\|.*\n)*")
 README = DOCS.parent / "README.md"
 README_MARKER = "<!-- docs/verdicts.py writes the next paragraph. -->\n\n"
@@ -247,15 +247,14 @@ def summarize_verdicts(claims: Sequence[ClaimResult]) -> str:
         if claim.verdict is ClaimVerdict.NOT_SHOWN
     )
     listed = "; ".join(f"{reason}: {count}" for reason, count in reasons.most_common())
-    lines = [f"**{reasons.total()} of the {len(tested)} tested claims are not shown** ({listed})."]
+    lines = [
+        f"In the longest runs, **{reasons.total()} of the {len(tested)} tested claims are not shown** "
+        f"({listed})."
+    ]
     if len(tested) < len(claims):
         lines.append(f"Claims that still lack runs: {len(claims) - len(tested)}.")
-    ramps = [claim.verdict for claim in tested if claim.id.endswith("-linear")]
-    lines.append(
-        "When workers join, `Dynamic` raises the learning rate gradually. That measurably beats "
-        f"raising it at once in {ramps.count(ClaimVerdict.SHOWN)} of {len(ramps)} experiments."
-    )
-    return "\n".join(lines)
+    lines.append("The smaller runs contradict some further claims.")
+    return " ".join(lines)
 
 
 def update_readme(readme: str, result: ReproductionResult) -> str:

@@ -1,4 +1,4 @@
-"""An ordinary torchrun script that does not import shoal. The README runs it, and then ports it."""
+"""An ordinary torchrun script that does not import shoal. The tutorial runs it, and the README ports it."""
 
 import argparse
 import os

@@ -1,4 +1,4 @@
-"""The time that ``shoal check`` takes on the README's example."""
+"""The time that ``shoal check`` takes on a small example."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 from benchmarks.launch import environment
 from benchmarks.pairing import Row, measured
 
-README = Path(__file__).parents[2] / "README.md"
+EXAMPLE = Path(__file__).parents[2] / "examples" / "quadrants.py"
 
 
 def check_rows(out: Path, *, times: int) -> list[Row]:
-    (out / "train.py").write_text(README.read_text().split("```python\n")[1].split("```")[0])
+    (out / "train.py").write_text(EXAMPLE.read_text())
     command = [sys.executable, "-m", "shoal", "check", "train.py"]
     seconds = []
     for _ in range(times):

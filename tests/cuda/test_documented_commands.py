@@ -8,22 +8,17 @@ import pytest
 from tests.cuda.commands import ON_CUDA, run
 from tests.examples.test_guides import ROOT, find_blocks
 from tests.examples.test_readme_port import port_example
-from tests.install.test_readme_commands import AWAITED
+from tests.install.test_readme_commands import AWAITED, EXPECTED, write_script
 
 pytestmark = ON_CUDA
 ON_MACHINES = pytest.mark.parametrize("gpus", [1, 2], ids=["one_gpu", "two_gpus"])
 
 
 @ON_MACHINES
-@pytest.mark.parametrize(
-    ("page", "expected"),
-    [("README.md", "The advice predicted"), ("docs/tutorial.md", "shoal: Resumed from step")],
-    ids=["readme", "tutorial"],
-)
-def test_a_pages_commands_run_as_printed(page, expected, gpus, tmp_path):
+@pytest.mark.parametrize("page", EXPECTED, ids=["readme", "tutorial"])
+def test_a_pages_commands_run_as_printed(page, gpus, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
-    (script,) = find_blocks(page, "python")
-    (tmp_path / "train.py").write_text(script)
+    write_script(page, tmp_path)
     lines = ["set -x", "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT"]
     for line in "".join(find_blocks(page, "sh")).splitlines():
         if not line.startswith(("make ", "pip ")):
@@ -31,7 +26,8 @@ def test_a_pages_commands_run_as_printed(page, expected, gpus, tmp_path):
         for text, condition in AWAITED.items():
             if text in line:
                 lines.append(f"(set +x; until {condition}; do kill -0 $!; sleep 0.2; done)")
-    assert expected in run("\n".join(lines), tmp_path, gpus)
+    output = run("\n".join(lines), tmp_path, gpus)
+    assert [text for text in EXPECTED[page] if text not in output] == []
 
 
 def run_tests(name, gpus, directory):

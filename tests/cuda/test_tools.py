@@ -8,7 +8,7 @@ import pytest
 from tests.cuda.commands import ON_CUDA, run
 from tests.cuda.job import Job
 from tests.cuda.test_training import TRAININGS
-from tests.examples.test_guides import find_blocks
+from tests.examples.test_guides import read
 
 pytestmark = ON_CUDA
 
@@ -28,8 +28,8 @@ def test_a_ported_nccl_script_passes_the_check(tmp_path):
 
 @pytest.fixture
 def directory(tmp_path):
-    """It has the README's script, which here asks for a GPU."""
-    (script,) = find_blocks("README.md", "python")
+    """It has the tutorial's example for advice, which here asks for a GPU."""
+    script = read("examples/quadrants.py")
     assert script.count('device="cpu"') == 1
     (tmp_path / "train.py").write_text(script.replace('device="cpu"', 'device="cuda"'))
     return tmp_path

@@ -65,12 +65,12 @@ def make_context():
 DIFFS = [
     diff for page in ("porting", "data", "loops") for diff in find_blocks(f"docs/{page}.md", "diff")
 ]
-# The examples with a second model and with a loader of their own have separate tests.
+# The examples with DDP and with a loader of their own have separate tests.
 FRAGMENTS = [
     *(
         select_side(diff, "+")
         for diff in DIFFS
-        if "shoal.init" in diff and "TokenLoader" not in diff and "discriminator" not in diff
+        if "shoal.init" in diff and "TokenLoader" not in diff and "DistributedData" not in diff
     ),
     *find_blocks("docs/sync-rules.md", "python"),
     *find_blocks("docs/state.md", "python"),
@@ -83,9 +83,8 @@ def _work_in_tmp_path(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_readme_example_trains_and_saves():
-    (code,) = find_blocks("README.md", "python")
-    assert run_example(code)["fleet"].samples_seen == 3 * 2048
+def test_the_example_for_advice_trains_and_saves():
+    assert run_example(read("examples/quadrants.py"))["fleet"].samples_seen == 3 * 2048
     assert Path("model.safetensors").exists()
 
 
@@ -102,9 +101,8 @@ def test_readme_figures_are_in_the_sections_that_they_cite():
 
 
 def test_sample_advice_is_the_stored_output():
-    assert find_blocks("docs/advice.md", "console") == [
-        read("results/advice/accelerate_autoencoder/advice.txt")
-    ]
+    shown = find_blocks("docs/advice.md", "console")[0]
+    assert shown == read("results/advice/accelerate_autoencoder/advice.txt")
 
 
 def test_tutorial_example_learns():
@@ -113,7 +111,8 @@ def test_tutorial_example_learns():
 
 
 def test_ported_loop_equals_the_plain_loop():
-    plain, ported = (run_example(select_side(DIFFS[0], sign), **make_context()) for sign in "-+")
+    (diff,) = [diff for diff in DIFFS if "fleet.clip_grad_norm_" in diff]
+    plain, ported = (run_example(select_side(diff, sign), **make_context()) for sign in "-+")
     assert torch.equal(plain["model"].weight, ported["model"].weight)
 
 
@@ -144,8 +143,8 @@ def test_the_second_model_is_in_the_checkpoint():
 
 
 def test_study_example_loads(tmp_path):
-    Path("regression.py").write_text(find_blocks("docs/studies.md", "python")[0])
-    Path("study.toml").write_text(find_blocks("docs/studies.md", "toml")[0])
+    Path("regression.py").write_text(find_blocks("docs/advice.md", "python")[0])
+    Path("study.toml").write_text(find_blocks("docs/advice.md", "toml")[0])
     spec = load_spec("study.toml")
     workload = load_workload(spec.workload, {}, base=tmp_path)
     assert spec.goals[0].metric.removeprefix("val/") in workload.metrics
@@ -153,8 +152,8 @@ def test_study_example_loads(tmp_path):
 
 def test_study_example_needs_enough_steps_to_resolve():
     """Even without gradient noise, no rate reaches the goal in too few steps. Some reach it in time."""
-    workload = run_example(find_blocks("docs/studies.md", "python")[0])["workload"]()
-    study = tomllib.loads(find_blocks("docs/studies.md", "toml")[0])
+    workload = run_example(find_blocks("docs/advice.md", "python")[0])["workload"]()
+    study = tomllib.loads(find_blocks("docs/advice.md", "toml")[0])
     space = study["curves"]["sgd"]["space"]["lr"]
     rates = torch.logspace(math.log10(space["min"]), math.log10(space["max"]), 100)
     x, y = workload.train

@@ -114,7 +114,7 @@ def test_truncated_backpropagation_through_time(script):
 
 
 def test_the_ported_ddp_loop_trains():
-    (diff,) = find_blocks("docs/torchrun.md", "diff")
+    (diff,) = [each for each in find_blocks("docs/porting.md", "diff") if "dist.all_reduce" in each]
     trained = run_example(select_side(diff, "+"), dist=dist, **make_context())["model"].module
     assert not torch.equal(trained.weight, make_context()["model"].weight)
     assert not dist.is_initialized()

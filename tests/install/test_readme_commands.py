@@ -13,19 +13,28 @@ pytestmark = [pytest.mark.install, pytest.mark.processes, pytest.mark.timeout(90
 AWAITED = {
     "train.py &": "[ -s runs/long/metrics/w0.jsonl ]",
     "plain_ddp.py &": "[ -s out/last.pt ]",
-    "kill -9": "grep -q Saved runs/unedited/logs/w[345].log",
-    "resize runs/unedited": "grep -q Saved runs/unedited/logs/w[67].log",
+    "resize runs/unedited": "grep -qs Saved runs/unedited/logs/w[34].log",
+}
+# What each page's commands must print.
+EXPECTED = {
+    "README.md": ["w1 failed at step", "w2 joined at step", "Finished after 300 steps"],
+    "docs/tutorial.md": [
+        "shoal: Resumed from step",
+        "The advice predicted",
+        "Restarting all ranks",
+    ],
 }
 
 
-@pytest.mark.parametrize(
-    ("page", "expected"),
-    [("README.md", "The advice predicted"), ("docs/tutorial.md", "shoal: Resumed from step")],
-)
-def test_commands_run_as_printed(page, expected, wheel_venv, tmp_path):
+def write_script(page, directory):
+    for script in find_blocks(page, "python"):
+        (directory / "train.py").write_text(script)
+
+
+@pytest.mark.parametrize("page", EXPECTED)
+def test_commands_run_as_printed(page, wheel_venv, tmp_path):
     run("git", "clone", "--quiet", ROOT, ".", cwd=tmp_path)
-    (script,) = find_blocks(page, "python")
-    (tmp_path / "train.py").write_text(script)
+    write_script(page, tmp_path)
     lines = ["trap 'kill $(jobs -p) 2>/dev/null || true' EXIT"]
     for line in "".join(find_blocks(page, "sh")).splitlines():
         if line.startswith("make "):  # These take minutes, and CI runs them anyway.
@@ -43,4 +52,4 @@ def test_commands_run_as_printed(page, expected, wheel_venv, tmp_path):
         REPOSITORY_URL=f"file://localhost{ROOT}",  # An older pip needs a host.
         PIP_NO_COMPILE="0",  # pip reads 0 as "do not compile".
     )
-    assert expected in output
+    assert [text for text in EXPECTED[page] if text not in output] == []

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples.test_guides import find_blocks
 from tests.install.environments import ROOT, build_wheel, create_venv, pip_install, run
 
 pytestmark = [
@@ -52,8 +51,7 @@ def test_keeps_torch_and_survives_failures(venv, source, tmp_path):
     pip_install(venv, build_wheel(tmp_path) if source == "wheel" else f"git+{ROOT.as_uri()}")
     assert before and list_torch(venv) == before
 
-    (script,) = find_blocks("README.md", "python")
-    (tmp_path / "train.py").write_text(script)
+    shutil.copy(ROOT / "examples" / "quadrants.py", tmp_path / "train.py")
     shutil.copy(HERE / "kill_worker.py", tmp_path)
     command = [venv / "bin/shoal", "run", "--run-dir=run", "--json", "--no-report"]
     programs = ["kill_worker.py", "train.py", "--stop"]

@@ -1,7 +1,7 @@
 """The registry of everything that shoal changes in torch, Python or a framework.
 
 A module declares each change as a module-level :class:`Patch`, and makes it only through that object.
-``docs/generate.py`` lists the declarations in ``docs/patches.md``.
+``docs/generate.py`` lists the declarations in ``docs/architecture.md``.
 """
 
 from __future__ import annotations
