@@ -22,10 +22,9 @@ DOCS = Path(__file__).parent
 NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
 SECTION = re.compile(
     r"(?P<start><!-- docs/generate.py writes the section (?P<name>\w+)\. -->)"
-    r".*?(?P<end><!-- The section ends here\. -->)",
+    r"(?:(?!<!--).)*(?P<end><!-- The section ends here\. -->)",
     flags=re.DOTALL,
 )
-WITH_SECTIONS = ("architecture.md", "limits.md", "restart.md")
 
 
 class Subject(NamedTuple):
@@ -339,20 +338,23 @@ def describe_restart_commands() -> Iterator[str]:
 
 
 SECTIONS = {
-    "commands": describe_restart_commands,
-    "conflicts": describe_conflicts,
-    "frameworks": describe_frameworks,
-    "patches": describe_patches,
+    "architecture.md": {"patches": describe_patches},
+    "limits.md": {"frameworks": describe_frameworks, "conflicts": describe_conflicts},
+    "restart.md": {"commands": describe_restart_commands},
 }
 
 
 def fill_sections(name: str) -> str:
     """Return a hand-written page with its generated sections rewritten."""
+    text = (DOCS / name).read_text(encoding="utf-8")
+    sections = SECTIONS[name]
+    if [found["name"] for found in SECTION.finditer(text)] != list(sections):
+        raise ValueError(f"{name} needs a start and an end marker for each of {list(sections)}.")
 
     def fill(found: re.Match[str]) -> str:
-        return "\n\n".join([found["start"], *SECTIONS[found["name"]](), found["end"]])
+        return "\n\n".join([found["start"], *sections[found["name"]](), found["end"]])
 
-    return SECTION.sub(fill, (DOCS / name).read_text(encoding="utf-8"))
+    return SECTION.sub(fill, text)
 
 
 def render_pages() -> dict[str, str]:
@@ -370,7 +372,7 @@ def render_pages() -> dict[str, str]:
         **describe_api(),
     }
     generated = {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}
-    return generated | {name: fill_sections(name) for name in WITH_SECTIONS}
+    return generated | {name: fill_sections(name) for name in SECTIONS}
 
 
 if __name__ == "__main__":

@@ -253,7 +253,6 @@ def summarize_verdicts(claims: Sequence[ClaimResult]) -> str:
     ]
     if len(tested) < len(claims):
         lines.append(f"Claims that still lack runs: {len(claims) - len(tested)}.")
-    lines.append("The smaller runs contradict some further claims.")
     return " ".join(lines)
 
 

@@ -22,7 +22,7 @@ from benchmarks.models import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
 
 
 class ShoalTrainer:
-    """The README's training loop, advanced a block of steps at a time."""
+    """A loop with ``fleet.backward``, advanced a block of steps at a time."""
 
     def __init__(self, sizes: tuple[int, ...], samples: int) -> None:
         self.model = mlp(sizes)

@@ -42,7 +42,7 @@ class RoundTrainer(Protocol):
 
 
 class LeaderTrainer:
-    """The README's training loop under Leader."""
+    """A loop with ``fleet.backward`` under Leader."""
 
     def __init__(self, sizes: tuple[int, ...]) -> None:
         self.model = mlp(sizes)

@@ -53,7 +53,7 @@ RULES: Mapping[str, Callable[[int], sync.SyncRule[Any]]] = {
 
 
 class RuleTrainer:
-    """The README's training loop, advanced one step at a time."""
+    """A loop with ``fleet.backward``, advanced one step at a time."""
 
     def __init__(self, rule: str, period: int, trigger: str, wire: str, sleep: float) -> None:
         self.name = os.environ["SHOAL_WORKER"]

@@ -19,6 +19,10 @@ ON_MACHINES = pytest.mark.parametrize("gpus", [1, 2], ids=["one_gpu", "two_gpus"
 def test_a_pages_commands_run_as_printed(page, gpus, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     write_script(page, tmp_path)
+    if gpus == 2:  # The README's trainer asks for the CPU only so that it runs on any machine.
+        trainer = tmp_path / "examples" / "plain_trainer.py"
+        assert "use_cpu=True" in trainer.read_text()
+        trainer.write_text(trainer.read_text().replace("use_cpu=True", "use_cpu=False"))
     lines = ["set -x", "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT"]
     for line in "".join(find_blocks(page, "sh")).splitlines():
         if not line.startswith(("make ", "pip ")):

@@ -44,7 +44,7 @@ _CACHES = {
 _FILE_EVENTS = Patch(
     "An audit hook, and the save functions of torch, safetensors, tokenizers and OpenCV",
     active="During the set-up of a worker that enters a run in progress, while a sharded model has "
-    "placeholders for its weights, with a wildcard in `--resume-from`, once a held batch repeats a plain "
+    "dummy values for its weights, with a wildcard in `--resume-from`, once a held batch repeats a plain "
     "loop's body, and in the processes of `shoal check` and of a study's trials",
     purpose="Keeps a file before the script overwrites or deletes it, tells which checkpoints are the "
     "run's own, warns about a repeated write, and stops uploads after a check.",
