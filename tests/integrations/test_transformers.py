@@ -149,6 +149,16 @@ def test_stream():
     assert_close(train({}, **options).model.weight, train(**options).model.weight)
 
 
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_a_streams_epoch_is_the_share_of_the_run(accumulation):
+    def list_epochs(fleet):
+        options = {"max_steps": 3, "logging_steps": 1, "gradient_accumulation_steps": accumulation}
+        trainer = train(fleet, data=Stream(), **options)
+        return [row["epoch"] for row in trainer.state.log_history if "loss" in row]
+
+    assert list_epochs({}) == list_epochs(None) == pytest.approx([1 / 3, 2 / 3, 1])
+
+
 def test_one_worker_under_leader():
     assert_close(outcome(train({"sync": shoal.sync.Leader()})), outcome(train()))
 

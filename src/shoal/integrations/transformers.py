@@ -440,7 +440,10 @@ class ShoalTrainer(Trainer):
             for _ in range(reference_steps):
                 self.lr_scheduler.step()
         state.global_step = run.fleet.step_count
-        state.epoch = run.position.epoch + run.position.batches / run.epoch_batches
+        epoch_batches = run.epoch_batches
+        if epoch_batches == math.inf:  # Trainer takes the run's length for that of a stream.
+            epoch_batches = args.max_steps * run.reference_batches
+        state.epoch = run.position.epoch + run.position.batches / epoch_batches
         self._update_max_steps()
         self._call_event("on_step_end")
         self._make_up_for(skipped_steps)
