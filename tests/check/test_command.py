@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from shoal.cli import main
+from shoal.launcher.machine import Machine
 from tests.launcher.supervised import until
 from tests.warm_start import run_shoal
 
@@ -302,6 +303,18 @@ def test_an_interrupted_check_restores_the_files(project):
     process.send_signal(signal.SIGINT)
     process.communicate()
     assert process.returncode == 130
+
+
+def test_a_signal_at_the_end_of_a_scenario_interrupts_the_check(project, monkeypatch):
+    close = Machine.close
+
+    def close_after_a_signal(machine):
+        signal.raise_signal(signal.SIGTERM)
+        close(machine)
+
+    monkeypatch.chdir(project)
+    monkeypatch.setattr(Machine, "close", close_after_a_signal)
+    assert main(["check", str(SCRIPT)]) == 130
 
 
 def test_a_running_script_is_refused(tmp_path, monkeypatch, capsys):

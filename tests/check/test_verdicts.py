@@ -359,7 +359,7 @@ def test_a_split_batch_is_compared_as_one_and_may_round_differently(script):
     code, (verdict, _) = check_held(script, "split")
     assert code == 0
     assert verdict.endswith(
-        "Compared: learning rate, state; between runs of one size, samples, loss."
+        "Compared: learning rate, state; samples, loss (only between runs of one size)."
     )
     for scenario in ("kill-and-join", "resize"):
         overrides = script.launches[scenario][0].config.overrides

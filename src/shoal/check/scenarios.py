@@ -174,10 +174,10 @@ def run_scenario(directory: Path, launches: Iterable[Launch], *, reads_files: bo
         for index, launch in enumerate(launches):
             launch.instructions.write(directory)
             with (directory / "launcher.log").open("a") as log, contextlib.redirect_stderr(errors):
-                run_node(replace(launch.config, run_dir=run_dir, resume=index > 0), log)
+                result = run_node(replace(launch.config, run_dir=run_dir, resume=index > 0), log)
             events = read(journal) if journal.exists() else []
             kinds = [row["kind"] for row in events]
-            if "drain" in kinds:
+            if result.was_signalled or "drain" in kinds:
                 raise CheckInterrupted("The check was interrupted.")
             if kinds.count("stop_step") <= index:  # the script has ended or failed
                 break

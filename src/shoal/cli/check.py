@@ -89,6 +89,7 @@ def check(
                 "restored after each run. Uploads and other effects during training are not undone.",
                 err=as_json,
             )
+            scenario = "a first, short run"
         echo(f"  running: {scenario}", err=as_json)
 
     program = find_program(train_script, arguments, is_module=is_module, adapt=adapt)
@@ -123,7 +124,7 @@ def _describe(report: CheckReport) -> str:
         batch = f" at a global batch of {report.global_batch}" if report.global_batch else ""
         compared = ", ".join(report.compared)
         if report.compared_at_one_size:
-            others = f"between runs of one size, {', '.join(report.compared_at_one_size)}"
+            others = f"{', '.join(report.compared_at_one_size)} (only between runs of one size)"
             compared = f"{compared}; {others}" if compared else others
         lines.append(
             f"{report.verdict.upper()}: {report.steps} steps in {report.epochs} epoch(s){batch} agree "

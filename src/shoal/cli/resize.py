@@ -24,7 +24,7 @@ def resize(
         ),
     ] = False,
 ) -> None:
-    """Resize a running fleet. When it shrinks, the newest workers leave gracefully.
+    """Resize a running fleet. When it shrinks, the newest workers or the highest ranks leave gracefully.
 
     Under a growing batch, the size then stays until the run stops. In restart mode, a resize that would discard
     more than a minute of training waits for the script's next checkpoint.

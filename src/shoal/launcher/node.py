@@ -79,11 +79,17 @@ class _Action(enum.Enum):
 
 @dataclass(frozen=True)
 class NodeResult:
-    """How a launcher ended. The run's summary goes to its last supervisor, and an agent has its own."""
+    """How a launcher ended. The run's summary goes to its last supervisor, and an agent has its own.
+
+    Attributes:
+        was_signalled: Whether a stop signal has arrived. One that comes while the run ends anyway shows
+            neither in the exit code nor in the events.
+    """
 
     exit_code: int
     summary: Mapping[str, object] | None = None
     summary_path: Path | None = None
+    was_signalled: bool = False
 
 
 def run_node(
@@ -133,7 +139,8 @@ def run_node(
                     machine.signals.wait(TICK_SECONDS)
                 return NodeResult(agent.finish(), agent.summary)
         node = _Node(machine, agent, storage, on_finish, workers, may_start=join is None)
-        return stack.enter_context(contextlib.closing(node)).run()
+        result = stack.enter_context(contextlib.closing(node)).run()
+    return replace(result, was_signalled=machine.signals.has_received)
 
 
 class _Node:

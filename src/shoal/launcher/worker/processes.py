@@ -167,6 +167,9 @@ class SignalQueue:
 
     Args:
         listed: Those of ``--signals-to-handle``, which stop the run too.
+
+    Attributes:
+        has_received: Whether any stop signal has arrived, even one that the main loop has not read.
     """
 
     def __init__(self, listed: Sequence[int] = ()) -> None:
@@ -175,6 +178,7 @@ class SignalQueue:
         os.set_blocking(self._read, False)
         os.set_blocking(self._write, False)
         self._received: list[int] = []
+        self.has_received = False
         self._old_wakeup = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
         handled = {*STOP_SIGNALS, *listed}
         self._old = {signum: signal.signal(signum, self._enqueue) for signum in handled}
@@ -224,3 +228,4 @@ class SignalQueue:
 
     def _enqueue(self, signum: int, _frame: FrameType | None) -> None:
         self._received.append(signum)
+        self.has_received = True
