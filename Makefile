@@ -56,9 +56,10 @@ test-frameworks: install $(VENV)/trl/site-packages $(VENV)/deepspeed/site-packag
 	$(PYTEST) --dist worksteal --suite frameworks tests/frameworks -k "$(CELLS)"
 
 CORE_CELLS := ddp-unedited-kill_all ddp-ported-shrink trl_sft-ported-kill lightning_fit-unedited-signal
-test-frameworks-core: install $(VENV)/trl/site-packages
+test-frameworks-core: install $(VENV)/trl/site-packages $(VENV)/omegaconf/site-packages
 	$(BIN)/python -m pytest $(CORE_CELLS:%='tests/frameworks/test_scenarios.py::test_cell[%]')
-	PYTHONPATH=$(VENV)/trl/site-packages $(BIN)/python -m pytest tests/_support/test_private_names.py -k trl
+	PYTHONPATH=$(VENV)/trl/site-packages:$(VENV)/omegaconf/site-packages \
+		$(BIN)/python -m pytest tests/_support/test_private_names.py -k "trl or omegaconf"
 
 # Each tool pins its own libraries. pip has the CPU build of the torch that Axolotl needs.
 $(VENV)/tool-%/.installed: tests/tools/requirements-%.txt pyproject.toml | $(STAMP)
