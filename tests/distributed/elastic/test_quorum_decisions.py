@@ -14,6 +14,7 @@ from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import PlannedRestart, ResumableStop, UsageError
 from tests.distributed.elastic.fake_peers import LATER, NEW, NOW, TIMING, FakePeers
+from tests.printed import list_warnings
 
 JOINER = {"position": NEW, "last": "", "active": "", "shrink_only": False}
 PAIR = {"w1": {}}
@@ -127,6 +128,23 @@ def test_a_failed_transfer_is_tried_again_until_the_deadline(make, monkeypatch, 
     assert [bool(request.active) for request in fleet.requests[:2]] == [True, False]
     assert fleet.rendezvous.group is None
     assert fleet.rendezvous._connectivity.needs_check
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_transfer_that_a_stop_interrupts_causes_no_warning(
+    make, monkeypatch, caplog, is_stopping
+):
+    fleet = make().start(2)
+
+    def fail(*arguments, **options):
+        fleet.is_asked_to_leave = is_stopping
+        raise TransferError("No such snapshot")
+
+    monkeypatch.setattr(rendezvous, "fetch_state", fail)
+    fleet.quorums += [{"w1": {"position": LATER}}] * 10
+    with pytest.raises(ResumableStop):
+        fleet.rendezvous.renew(shrink_only=False, intact=False)
+    assert (list_warnings(caplog) == []) == is_stopping
 
 
 def test_training_waits_for_the_minimum_and_says_so_once(make, caplog):
