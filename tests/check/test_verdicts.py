@@ -379,7 +379,7 @@ def test_a_split_batch_must_give_the_same_update(script):
 def test_what_follows_the_split_is_named_as_not_checked(script, effect, reason):
     script.edit = change_weight_when_alone(1, **{effect: True})
     code, (verdict, _, gap) = check_held(script, "split")
-    assert (code, verdict.endswith("one size, samples, loss, state.")) == (0, True)
+    assert (code, "samples, loss, state (only between runs of one size)" in verdict) == (0, True)
     assert gap.startswith("Not checked: the weights on another number of workers") and reason in gap
 
 
