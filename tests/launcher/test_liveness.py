@@ -1,5 +1,6 @@
 """Which workers a quorum waits for."""
 
+import json
 import os
 import signal
 import subprocess
@@ -8,6 +9,7 @@ import pytest
 
 from shoal.distributed.control.client import ControlClient
 from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.table import REMOTE_SILENCE_SECONDS
 from shoal.launcher.membership.watchdog import is_running
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 
@@ -63,3 +65,22 @@ def test_a_quorum_waits_for_a_silent_worker_until_it_is_known_to_be_gone(end):
     asking.close()
     busy.close()
     server.close()
+
+
+def test_a_new_worker_does_not_start_beside_one_whose_heartbeat_is_late():
+    """x0 has a quorum and loads its checkpoint, so it has not reported a trained state yet."""
+    now = 100.0
+    registry = WorkerRegistry(start=0, clock=lambda: now)
+    registry.admit(2, "other")
+
+    def ask(name):
+        return json.loads(registry.quorums.on_quorum("q", name, [], {"name": name}, seconds=0))
+
+    registry.routes.on_heartbeat({"x0": True, "x1": True})
+    assert ask("x0") == {"entries": [{"name": "x0"}]}
+    now += 1.0
+    registry.routes.on_heartbeat({"x1": True})
+    assert ask("x1") == {}
+    now += REMOTE_SILENCE_SECONDS
+    registry.routes.on_heartbeat({"x1": True})
+    assert ask("x1") == {"entries": [{"name": "x1"}]}

@@ -15,6 +15,7 @@ Invariant: a quorum omits an expected participant only in two cases.
 A new supervisor knows no previous quorum, so it waits for everyone. Quorums have no numbers, because the
 members derive a membership's id from the random nonces in their requests. A participant that is wrongly
 presumed dead is omitted. The members therefore probe it, and refuse the quorum for a while if it replies.
+New workers know no members to probe, so the supervisor presumes a death later if only they ask.
 """
 
 from __future__ import annotations
@@ -52,6 +53,11 @@ class QuorumRule:
         self._named: Counter[str] = Counter()
         self._overdue: set[str] = set()
         self._previous: set[str] = set()
+
+    @property
+    def are_all_new(self) -> bool:
+        """Whether no waiting request names a member."""
+        return not self._named
 
     def attend(self, name: str) -> None:
         self._attends[name] = True

@@ -37,6 +37,9 @@ class QuorumService:
             called with ``lock`` held. Call :meth:`update` when its result may have changed.
         expects_joiners: Returns whether a quorum of connected members should wait for more newcomers.
         join_seconds: The ``--join-timeout``.
+        recent_workers: Returns those that may be live although their heartbeat is late. New workers wait
+            for them too, because they would otherwise start a second history beside one that is loading
+            its checkpoint.
 
     Attributes:
         heard_at: When each worker last called, on ``clock``.
@@ -50,8 +53,10 @@ class QuorumService:
         clock: Callable[[], float] = time.monotonic,
         expects_joiners: Callable[[], bool] = lambda: False,
         join_seconds: float = math.inf,
+        recent_workers: Callable[[], Set[str]] = frozenset,
     ) -> None:
         self.live_workers = live_workers
+        self.recent_workers = recent_workers
         self.lock = lock
         self.clock = clock
         self.expects_joiners = expects_joiners
@@ -164,7 +169,9 @@ class QuorumService:
         entries = (waiter.entry for waiter in self._waiters[quorum].values())
         if self.expects_joiners() and any(entry.get("active") for entry in entries):
             return
-        names = self._rules[quorum].form(lambda name: worker_of(name) in live, self.clock())
+        rule = self._rules[quorum]
+        awaited = live | self.recent_workers() if rule.are_all_new else live
+        names = rule.form(lambda name: worker_of(name) in awaited, self.clock())
         self.admitted |= names
         waiters = [self._waiters[quorum].pop(name) for name in names]
         reply = json.dumps({"entries": [waiter.entry for waiter in waiters]}).encode()
