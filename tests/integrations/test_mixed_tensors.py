@@ -22,6 +22,8 @@ VALUES = torch.arange(6.0).view(3, 2)
 @pytest.fixture
 def weight():
     """A whole weight on the second of two workers, whose peer sends what this one does."""
+    if torch.__version__ < "2.13":
+        pytest.skip("sharded training needs torch 2.13")
     shoal.init_process_group()
     registration._registration.outside = SetupPeers(1, 2, lambda own: [own, own])
     dist.group.WORLD.on_sum = SumWarnings(2).check_sum

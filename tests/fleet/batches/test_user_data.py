@@ -128,7 +128,7 @@ def test_pinning_keeps_the_type_of_a_mapping(monkeypatch):
         pass
 
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
-    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda self: self + 100)
+    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda self, device=None: self + 100)
     draws = Draws(
         range(2), seed=0, pin_memory=True, collate=lambda ids: Encoding(ids=torch.tensor(ids))
     )

@@ -9,6 +9,7 @@ A file is hashed while it is written, so it is not read again.
 from __future__ import annotations
 
 import enum
+import gc
 import hashlib
 import io
 import json
@@ -23,6 +24,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.torch_version import TorchVersion
 
 from shoal._support.dtensors import is_packed, is_sharded, pack, span_of
 from shoal._support.fs import sync_path
@@ -49,6 +51,8 @@ from shoal.fleet.checkpoint.frozen import PREFIX, FrozenTensor, read_frozen, rep
 _FROZEN_FORMAT = 2
 _METADATA = ".metadata"
 _PART_MANIFEST = "files.json"
+# Older versions of `torch.save` leave a reference cycle, which keeps the staged copy of the whole state.
+_SAVE_MAY_KEEP_TENSORS = TorchVersion(torch.__version__) < "2.13"
 
 
 def name_part(shard: int) -> str:
@@ -201,6 +205,8 @@ def write_checkpoint(
         files[data_name] = data.close()
 
     map_in_threads(write_share, range(threads), threads)
+    if _SAVE_MAY_KEEP_TENSORS:
+        gc.collect()
     metadata = dcp.Metadata({}, planner_data={}, storage_data={}, version="1.0.0")
     for name, tensor in tensors.items():
         _describe_tensor(metadata, name, tensor.dtype, tensor.shape, [chunks[name]])
