@@ -84,6 +84,25 @@ def test_a_loop_under_join_trains_every_sample(group, enclose):
     assert run_workers(2, worker) == [-2 * (0.5 + 2.0)] * 2
 
 
+def test_a_loop_that_finalizes_its_backward_passes_gets_the_mean_gradient(group):
+    def worker(world):
+        model = DistributedDataParallel(nn.Linear(1, 1, bias=False), init_sync=False)
+        model.require_manual_backward_finalization = True
+        nn.init.zeros_(model.module.weight)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        with shoal.init(model, optimizer, world=world) as fleet:
+            for x in fleet.batches(DataLoader(torch.tensor([[1.0], [3.0]]))):
+                loss = model(x).mean()
+                assert model.should_finalize_after_backward
+                loss.backward()
+                model.finalize_backward()
+                gradient = model.module.weight.grad.item()
+                optimizer.step()
+        return gradient, model.module.weight.item()
+
+    assert run_workers(2, worker) == [(2.0, -2.0)] * 2
+
+
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -101,6 +120,7 @@ def test_get_backend_returns_what_the_script_asked_for(group, arguments, expecte
     assert dist.get_backend(dist.new_group(backend="gloo")) == "gloo"
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed.nn.functional.all_to_all is deprecated")
 def test_torch_itself_is_not_told_that_the_backend_is_gloo(group, monkeypatch):
     """For Gloo, its differentiable all-to-all would scatter instead."""
     dist.init_process_group(dist.Backend.GLOO)

@@ -274,3 +274,5 @@ def test_an_object_keeps_both_its_slots_and_its_attributes():
 def test_a_compressed_tensor_keeps_its_layout():
     tensor = torch.eye(2).to_sparse_csr()
     torch.testing.assert_close(restore(tensor), tensor)
+    # torch lists each unpickled sparse tensor for its next load, which would warn in another test.
+    torch._utils._validate_loaded_sparse_tensors()

@@ -60,11 +60,15 @@ _OPTION_DEFAULTS = {
     "mixed_precision": None,
     "skip_all_reduce_unused_params": False,
     "batched_grad_copy": False,
+    "lazy_bucket_allocation": False,
 }
 
 
 class PassThroughDataParallel(DistributedDataParallel):
     """A wrapper around the fleet's model, or a part of it."""
+
+    # In torch 2.16 this is a property that sets up torch's reducer, which shoal does not have.
+    require_manual_backward_finalization: bool = False
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         if torch.is_grad_enabled():
@@ -93,6 +97,14 @@ class PassThroughDataParallel(DistributedDataParallel):
 
     def join_hook(self, **kwargs: Any) -> Any:
         return JoinHook()
+
+    @property
+    def should_finalize_after_backward(self) -> bool:
+        """A hook must not step the optimizer, because gradients are averaged only when the pass ends."""
+        return self.require_manual_backward_finalization
+
+    def finalize_backward(self) -> None:
+        """Do nothing: the backward pass has left nothing to wait for."""
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         if not _follow_hook(self, hook):
