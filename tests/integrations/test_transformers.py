@@ -590,9 +590,6 @@ def test_example_survives_losing_its_primary(tmp_path, monkeypatch):
         def __init__(self, *args, shoal, **kwargs):
             super().__init__(*args, **kwargs)
 
-        def _get_train_sampler(self, dataset):
-            return support.FleetOrder(dataset, self.args.seed)
-
     def read(side):
         state = json.loads((tmp_path / side / "trainer_state.json").read_text())
         return load_file(tmp_path / side / "adapter_model.safetensors"), logged(
