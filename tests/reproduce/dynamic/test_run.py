@@ -70,7 +70,7 @@ def test_command_writes_files_and_prints_results(
     assert len(document["raw"]["digits"]) == 13
     assert all(len(row["accuracy"]) == 2 for row in document["raw"]["digits"].values())
     page = (tmp_path / "d" / "report.html").read_text()
-    assert page.count("data:image/svg+xml") == 4 and "http" not in page.split("<body>")[0]
+    assert page.count("data:image/svg+xml") == 5 and "http" not in page.split("<body>")[0]
 
 
 def test_json_is_one_document_on_stdout(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:

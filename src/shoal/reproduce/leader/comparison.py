@@ -299,7 +299,7 @@ def run_comparison(settings: ComparisonSettings, pool: JobPool) -> MethodCompari
     return MethodComparison(settings, count_model_bytes(_load_digits()), tuned, runs)
 
 
-QUORUM_REQUEST_BYTES = 640
+QUORUM_REQUEST_BYTES = 700
 """Approximate size of one worker's quorum request."""
 INDISTINGUISHABLE = 2.0
 """Standard errors within which two methods are called indistinguishable."""
