@@ -41,7 +41,8 @@ def test_the_others_abort_and_go_on_without_a_frozen_worker(tmp_path):
     )
     job.hold(5)
     with job.launch(2, ARGUMENTS):
-        frozen, survivor = (worker["pid"] for worker in job.step_until_size(2))
+        # This script reads its rank, so the others would wait for a frozen rank 0 to be replaced.
+        survivor, frozen = (worker["pid"] for worker in job.step_until_size(2))
         os.kill(frozen, signal.SIGSTOP)
         job.step_until(lambda: "which makes 1 worker" in job.output, "a step alone")
         os.kill(frozen, signal.SIGCONT)

@@ -3,10 +3,13 @@
 After the loop, rank 0 reads shoal's files, overwrites its weights, and saves. The case says where it is killed.
 """
 
+import gc
 import os
 import signal
 import sys
+import threading
 import time
+import weakref
 from pathlib import Path
 
 import torch
@@ -45,7 +48,35 @@ def fail_late_in_final_vote(world, member):
     type(world).vote = vote_and_fail
 
 
+def drop_model_while_provisional():
+    """The checkpoint is completed only after the script has looked for its weight."""
+    may_complete, complete = threading.Event(), checkpointer.complete_manifest
+
+    def complete_later(*arguments):
+        may_complete.wait()
+        complete(*arguments)
+
+    def train():
+        model = torch.nn.Linear(WIDTH, WIDTH, bias=False)
+        with shoal.init(model, torch.optim.Adam(model.parameters())) as fleet:
+            for _ in fleet.epochs(1):
+                for x in fleet.batches(torch.randn(8, WIDTH), local_batch=2):
+                    fleet.backward(model(x).square().mean())
+                    fleet.step()
+        return weakref.ref(model.weight)
+
+    checkpointer.complete_manifest = complete_later
+    try:
+        weight = train()
+        gc.collect()
+        print("is freed:", weight() is None)
+    finally:
+        may_complete.set()
+
+
 def main(case):
+    if case == "dropped":
+        return drop_model_while_provisional()
     checkpointer.CLAIM_SECONDS = 4.0
     torch.manual_seed(0)
     model = torch.nn.Linear(WIDTH, WIDTH, bias=False)

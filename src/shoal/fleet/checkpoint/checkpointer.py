@@ -28,8 +28,9 @@ import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -211,8 +212,10 @@ class Checkpointer:
             yield
             self.close()
         if self._is_provisional and self.has_step(step):
+            # The thread must not refer to this object, which would keep a closed fleet's model alive.
+            complete = partial(_complete, self.directory, step, frozenset(self._damaged))
             self._completion = threading.Thread(
-                target=self._complete, args=(step,), name="shoal-checkpoint", daemon=False
+                target=complete, name="shoal-checkpoint", daemon=False
             )
             self._completion.start()
 
@@ -261,20 +264,6 @@ class Checkpointer:
         """
         is_local_command = worker_env.is_launched and not worker_env.bucket_url
         return is_local_command and not (self.directory / name_step(step)).exists()
-
-    def _complete(self, step: int) -> None:
-        final = self.directory / name_step(step)
-        try:
-            complete_manifest(final, check_lease)
-            self._prune(final)
-        except FileNotFoundError:
-            pass  # The script has moved or removed it.
-        except Exception as error:
-            logger.error(
-                "The checkpoint at step %d may not have reached the disk: %s. Earlier ones are kept.",
-                step,
-                error,
-            )
 
     def await_completion(self) -> None:
         """Wait until a provisional checkpoint is on the disk. The interpreter's exit does so too."""
@@ -369,16 +358,6 @@ class Checkpointer:
     def _list_complete(self) -> list[Path]:
         return [path for path in list_checkpoints(self.directory) if path not in self._damaged]
 
-    def _prune(self, newest: Path) -> None:
-        """Remove old checkpoints, and the partial ones of killed writers."""
-        # Later steps are damaged or of an abandoned history, and must not displace these.
-        old = [path for path in self._list_complete() if path <= newest][:-KEPT]
-        for kind in (".", ".old-"):
-            parts = self.directory.glob(f"{kind}step-*.part")
-            old += [path for path in parts if path.name.removeprefix(kind) < newest.name]
-        for path in old:
-            shutil.rmtree(path, ignore_errors=True)
-
     def _part(self, step: int) -> Path:
         return self.directory / f".{name_step(step)}.{self._writer_id}.part"
 
@@ -409,7 +388,7 @@ class Checkpointer:
             sync_path(self.directory)
             if is_periodic:
                 self._note_success(step)
-            self._prune(final)
+            _prune(final, self._damaged)
         except Exception as error:
             # A partial checkpoint would keep a full disk full.
             shutil.rmtree(self._part(step), ignore_errors=True)
@@ -425,6 +404,35 @@ class Checkpointer:
             step,
             error,
         )
+
+
+def _complete(directory: Path, step: int, damaged: Container[Path]) -> None:
+    """Sync and hash a provisional checkpoint, and only then remove old ones."""
+    final = directory / name_step(step)
+    try:
+        complete_manifest(final, check_lease)
+        _prune(final, damaged)
+    except FileNotFoundError:
+        pass  # The script has moved or removed it.
+    except Exception as error:
+        logger.error(
+            "The checkpoint at step %d may not have reached the disk: %s. Earlier ones are kept.",
+            step,
+            error,
+        )
+
+
+def _prune(newest: Path, damaged: Container[Path]) -> None:
+    """Remove old checkpoints, and the partial ones of killed writers."""
+    directory = newest.parent
+    intact = [path for path in list_checkpoints(directory) if path not in damaged]
+    # Later steps are damaged or of an abandoned history, and must not displace these.
+    old = [path for path in intact if path <= newest][:-KEPT]
+    for kind in (".", ".old-"):
+        parts = directory.glob(f"{kind}step-*.part")
+        old += [path for path in parts if path.name.removeprefix(kind) < newest.name]
+    for path in old:
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def await_claim(claim: Path) -> int | None:
