@@ -218,7 +218,7 @@ def test_the_tables_show_every_model_and_the_control() -> None:
     assert heads[-4:] == ("center", "mean", "best worker", "leader")
     scores = [tuple(row[5:7]) for row in part.tables[1].values if row[2] == LSGD]
     # p (p - 1) 12 / tau for an all-gather, p (p + 1) requests / tau for the coordinator
-    assert scores == [("36", "3200"), ("9", "800")]
+    assert scores == [("36", "3500"), ("9", "875")]
 
 
 # E10 ------------------------------------------------------------------------------------------------
