@@ -1,6 +1,7 @@
 """The sample cursor, and the split of a step between ranks."""
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ from shoal.data import (
     step_span,
     steps_left,
 )
+from shoal.data.shares import split_passes
 
 
 @pytest.mark.parametrize(
@@ -116,3 +118,14 @@ def test_steps_left_counts_the_short_one() -> None:
 def test_invalid_cursor_arguments_are_rejected(call, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         call()
+
+
+@pytest.mark.parametrize("workers", [1, 3, 5])
+@pytest.mark.parametrize(("samples", "pass_samples"), [(0, 4), (2, 8), (10, 8), (24, 11)])
+def test_each_pass_is_split_as_torch_splits_a_tensor(samples, pass_samples, workers):
+    expected = [[] for _ in range(workers)]
+    for one_pass in torch.arange(samples).split(pass_samples):
+        for parts, part in zip(expected, one_pass.tensor_split(workers), strict=True):
+            if len(part):
+                parts.append(MicroBatch(int(part[0]), int(part[-1]) + 1))
+    assert split_passes(samples, pass_samples, workers) == expected
