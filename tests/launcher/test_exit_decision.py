@@ -93,6 +93,7 @@ REMOTE        |  65 | group_trains grouped          | diverged   | none |
 LOCAL JOINED  |  -9 | advancing                     | killed     | +0, +0, +0, +0 |
 LOCAL JOINED  | -15 |                               | killed     | +0 |
 LOCAL JOINED  | -11 |                               | crash      | +0 |
+LOCAL         | -11 | no_restarts advancing         | crash      | stop 1 shrink | w0 was killed by the summary.
 LOCAL JOINED  |  -9 | hang asked                    | hang       | +0 |
 LOCAL         |  -9 | healthy                       | killed     | +0, +0.5, shrink aside | too many failures
 LOCAL         |  -9 | healthy | killed | +0, +0.5, shrink aside, shrink aside | last one: the summary

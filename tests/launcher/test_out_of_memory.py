@@ -14,7 +14,7 @@ from shoal.launcher.membership.exit_decision import (
 )
 from shoal.launcher.worker.out_of_memory import MemoryFailures
 
-WORKER = WorkerExit(name="w1", code=1, now=0, has_trained=True, lacked_memory_on=3)
+WORKER = WorkerExit(name="w1", code=1, now=7, has_trained=True, lacked_memory_on=3)
 RUN = RunFacts(scope=Scope.LOCAL, max_restarts=0, split_batch=32, first_workers=4, wanted_workers=3)
 
 
@@ -62,6 +62,27 @@ def test_a_run_that_gets_its_replacement_raises_its_minimum_once():
     first, peer = respond(wanted_workers=4), respond(wanted_workers=4, minimum=4)
     assert (first.action, first.minimum) == (Action.REPLACE, 4)
     assert (peer.action, peer.minimum, peer.message) == (Action.REPLACE, 0, "")
+    assert first.due_at == peer.due_at == WORKER.now
+    assert first.message.startswith("w1 had too little memory")
+    assert first.message.endswith("waits until it has 4.")
+
+
+def test_only_its_own_machine_replaces_a_remote_worker():
+    response = respond(scope=Scope.REMOTE, wanted_workers=4)
+    assert (response.action, response.minimum) == (Action.NONE, 4)
+
+
+def test_the_minimum_rises_by_one_replica():
+    alone = replace(WORKER, lacked_memory_on=1)
+    assert respond(alone).minimum == 2
+    sharded = replace(WORKER, lacked_memory_on=2)
+    assert respond(sharded, replica_size=2, wanted_workers=4).minimum == 4
+
+
+@pytest.mark.parametrize("fact", ["is_past_loop", "was_asked_to_leave"])
+def test_a_worker_that_trains_no_more_does_not_raise_the_minimum(fact):
+    worker = replace(WORKER, **{fact: True})
+    assert respond(worker) == respond(replace(worker, lacked_memory_on=0))
 
 
 @pytest.mark.parametrize("facts", [{"first_workers": 3}, {"split_batch": 0}, {"is_finished": True}])

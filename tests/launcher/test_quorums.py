@@ -110,6 +110,16 @@ def test_a_request_counts_once_its_worker_has_reconnected(supervisor):
     assert supervisor.list_last() == "a"
 
 
+def test_attending_again_on_one_connection_registers_no_second_leave(supervisor):
+    leaves = []
+    with socket.socket() as connection:
+        on_close = SimpleNamespace(callback=lambda *leave: leaves.append(leave))
+        request = SimpleNamespace(connection=connection, on_close=on_close)
+        for _ in range(3):
+            supervisor.service.on_attend(request, supervisor.quorum, "a")
+    assert len(leaves) == 1
+
+
 def test_a_silent_connection_stays_open_and_is_probed(supervisor):
     request = supervisor.attend("a")
     assert request.idle_seconds is None
@@ -124,6 +134,14 @@ def test_a_death_ends_the_wait(supervisor):
     supervisor.live = {"a"}
     supervisor.service.update()
     assert supervisor.list_last() == "a"
+
+
+@pytest.mark.parametrize(("members", "formed"), [("", ""), ("ab", "a")])
+def test_only_new_workers_wait_for_one_whose_heartbeat_is_late(supervisor, members, formed):
+    supervisor.attend("b")
+    supervisor.live = {"a"}
+    supervisor.service.recent_workers = lambda: {"b"}
+    assert supervisor.ask("a", members) == formed
 
 
 @pytest.mark.parametrize(("join_seconds", "formed"), [(5.0, "ab"), (5.1, ""), (math.inf, "")])

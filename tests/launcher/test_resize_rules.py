@@ -56,6 +56,7 @@ def test_the_largest_allowed_size_is_chosen(available, minimum, allowed, size):
     ("culprit", "before_step", "after_step"),
     [
         (None, True, False),
+        (SimpleNamespace(code=0, host="", will_return=False), True, False),
         (SimpleNamespace(code=1, host="", will_return=False), True, True),
         (SimpleNamespace(code=-9, host="a", will_return=True), True, False),
         (SimpleNamespace(code=-9, host="a", will_return=False), False, False),

@@ -202,6 +202,7 @@ def test_more_training_makes_a_resize_wait_for_the_next_checkpoint(start, change
         assert "it would discard about 30 steps" in run.resize(size)
     run.train(30, 10.0)
     assert run.modes.attempt.awaited_size == size and run.out.count("next checkpoint") == 1
+    assert f"The run will have {size} worker" in run.out
     run.save(70)
     run.settle(20)
     assert run.sizes == [2], "the script may still be writing"

@@ -2,17 +2,26 @@
 
 import hashlib
 import json
+import mmap
 import os
+import zlib
 from unittest.mock import Mock
 
 import pytest
 
+from shoal._support.progress import count_progress
+from shoal.distributed.control import checkpoint_store
 from shoal.distributed.control.checkpoint_store import (
     BLOCK_BYTES,
     CheckpointDirectory,
     NoReadableCheckpoint,
+    check_files,
+    complete_manifest,
+    link_intact,
     list_checkpoints,
     name_step,
+    read_manifest,
+    remember_sum,
 )
 
 FILES = {"first": b"one", "second": b"three"}
@@ -204,3 +213,96 @@ def test_paths_stay_in_the_directory_and_checkpoints_are_read_only(store):
         store.read("../control.json", 0, 1)
     with pytest.raises(ValueError, match="not a path in a pending"):
         store.write(f"{checkpoint.name}/first", 0, b"")
+
+
+PIECE_BYTES = mmap.ALLOCATIONGRANULARITY
+TENSORS = b"shoal" * (PIECE_BYTES // 2)  # two pieces and a half
+
+
+@pytest.fixture
+def provisional(store, monkeypatch):
+    """A checkpoint in which one file has only a CRC-32. That file takes several reads and syncs."""
+    monkeypatch.setattr(checkpoint_store, "BLOCK_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(checkpoint_store, "_SYNC_BYTES", PIECE_BYTES)
+    checkpoint = store.directory / name_step(9)
+    checkpoint.mkdir(parents=True)
+    (checkpoint / "tensors").write_bytes(TENSORS)
+    (checkpoint / "state").write_bytes(b"{}")
+    files = {
+        "tensors": {"bytes": len(TENSORS), "crc32": zlib.crc32(TENSORS)},
+        "state": describe(b"{}"),
+    }
+    (checkpoint / "manifest.json").write_text(json.dumps({"format": 1, "files": files}))
+    return checkpoint
+
+
+def test_a_provisional_checkpoint_is_intact_before_and_after_it_gets_its_sums(provisional):
+    check_files(provisional)
+    complete_manifest(provisional, lambda: None)
+    files = {"tensors": describe(TENSORS), "state": describe(b"{}")}
+    assert read_manifest(provisional) == {"format": 1, "files": files}
+    check_files(provisional)
+
+
+def test_a_damaged_provisional_file_gets_no_sum(provisional):
+    before = read_manifest(provisional)
+    (provisional / "tensors").write_bytes(b"x" + TENSORS[1:])
+    with pytest.raises(ValueError, match="tensors has the wrong checksum"):
+        complete_manifest(provisional, lambda: None)
+    assert read_manifest(provisional) == before
+
+
+def test_no_manifest_is_completed_without_the_lease(provisional):
+    before = read_manifest(provisional)
+    with pytest.raises(SystemExit):
+        complete_manifest(provisional, Mock(side_effect=SystemExit))
+    assert read_manifest(provisional) == before
+
+
+def test_a_completed_checkpoint_has_been_synced_in_pieces(provisional, monkeypatch):
+    pieces, synced, map_file = [], set(), mmap.mmap
+
+    def record_piece(descriptor, length, *, offset):
+        pieces.append((offset, length))
+        return map_file(descriptor, length, offset=offset)
+
+    monkeypatch.setattr(mmap, "mmap", record_piece)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    complete_manifest(provisional, lambda: None)
+    whole = [(0, PIECE_BYTES), (PIECE_BYTES, PIECE_BYTES)]
+    assert pieces == [*whole, (2 * PIECE_BYTES, PIECE_BYTES // 2), (0, 2)]
+    paths = [*provisional.iterdir(), provisional, provisional.parent]
+    assert synced == {path.stat().st_ino for path in paths}
+
+
+def test_a_file_that_cannot_be_mapped_is_synced_at_once(provisional, monkeypatch):
+    monkeypatch.setattr(mmap, "mmap", Mock(side_effect=OSError))
+    complete_manifest(provisional, lambda: None)
+    assert read_manifest(provisional)["files"]["tensors"] == describe(TENSORS)
+
+
+def test_the_check_of_a_long_file_shows_progress(provisional):
+    before = count_progress()
+    check_files(provisional)
+    assert count_progress() - before >= 3
+
+
+@pytest.mark.parametrize("is_written_here", [False, True])
+def test_a_file_with_a_known_sum_is_linked_without_a_read(
+    provisional, tmp_path, monkeypatch, is_written_here
+):
+    file, entry = provisional / "tensors", describe(TENSORS)
+    if is_written_here:
+        remember_sum(file, entry["sha256"])
+    else:
+        check_files(provisional)
+    monkeypatch.setattr(hashlib, "sha256", pytest.fail)
+    link_intact(file, tmp_path / "link", entry)
+    assert file.samefile(tmp_path / "link")
+
+
+def test_a_full_disk_does_not_prevent_the_choice_of_an_earlier_checkpoint(store, monkeypatch):
+    publish(store, 8)
+    (publish(store, 9) / "first").write_bytes(b"")
+    monkeypatch.setattr("pathlib.Path.touch", Mock(side_effect=OSError))
+    assert store.choose("start") == name_step(8)

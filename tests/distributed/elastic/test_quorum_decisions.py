@@ -144,7 +144,8 @@ def test_a_transfer_that_a_stop_interrupts_causes_no_warning(
     fleet.quorums += [{"w1": {"position": LATER}}] * 10
     with pytest.raises(ResumableStop):
         fleet.rendezvous.renew(shrink_only=False, intact=False)
-    assert (list_warnings(caplog) == []) == is_stopping
+    expected = set() if is_stopping else {"Rendezvous failed: No such snapshot. Retrying."}
+    assert set(list_warnings(caplog)) == expected
 
 
 def test_training_waits_for_the_minimum_and_says_so_once(make, caplog):
@@ -472,3 +473,34 @@ def test_only_a_refusal_is_followed_by_a_pause_which_grows_with_the_fleet(make, 
     renew(fleet, None, PAIR, most, everyone)
     short, long = pauses
     assert 0 < short < long < 5
+
+
+NEEDS_RANK_ZERO = {"w1": {"needs_rank_zero": True, "start_rank": 1}}
+NEW_RANK_ZERO = {"w2": JOINER | {"start_rank": 0}}
+
+
+def test_the_wait_for_a_new_rank_zero_has_no_deadline(make, caplog):
+    fleet = make().start(2)
+    assert renew(fleet, *[NEEDS_RANK_ZERO] * 12, NEEDS_RANK_ZERO | NEW_RANK_ZERO) == "w2 w1 w0"
+    assert list_warnings(caplog) == [
+        "Waiting for a quorum: no worker has run the script's set-up as rank 0."
+    ]
+
+
+def test_an_evaluation_ends_without_rank_zero_and_the_next_step_asks_again(make):
+    fleet = make().start(2)
+    assert renew(fleet, NEEDS_RANK_ZERO | NEW_RANK_ZERO, shrink_only=True) == "w0 w1"
+    assert fleet.rendezvous.is_below_minimum
+
+
+def test_a_replica_does_not_wait_for_a_rank_zero_that_is_a_spare(make):
+    fleet = make(replica_size=2).start(2)
+    assert renew(fleet, NEEDS_RANK_ZERO | NEW_RANK_ZERO) == "w0 w1"
+
+
+def test_a_request_says_whether_the_script_needs_rank_zero(make):
+    fleet = make()
+    fleet.link.state = replace(fleet.link.state, awaits_rank_zero=True)
+    fleet.link.needs_rank_zero = True
+    renew(fleet, {"w1": {"start_rank": 0}})
+    assert fleet.requests[0].needs_rank_zero is True

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from shoal.distributed.control.checkpoint_store import name_step
+from shoal.distributed.control.checkpoint_store import name_step, read_manifest
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import checkpointer as module
 from shoal.fleet.checkpoint.checkpointer import CLAIM_SECONDS, Checkpointer, check_finite
@@ -293,3 +293,26 @@ def test_torch_opens_the_checkpoint_and_tied_weights_are_stored_once(directory):
     torch.testing.assert_close(loaded, model, rtol=0, atol=0)
     torch.testing.assert_close(open_worker(directory).load_newest()["model"], model, rtol=0, atol=0)
     assert sum(path.stat().st_size for path in directory.glob("*/*")) < 1.1 * large.nbytes
+
+
+def test_old_checkpoints_stay_until_a_provisional_one_is_complete(directory, monkeypatch):
+    def list_sums():
+        files = read_manifest(directory / name_step(3))["files"]
+        return {key for entry in files.values() for key in entry} - {"bytes"}
+
+    def complete(*arguments):
+        before.append((list_sums(), len(os.listdir(directory))))
+        complete_manifest(*arguments)
+
+    write(directory, 0, 1, 2)
+    before, complete_manifest = [], module.complete_manifest
+    monkeypatch.setattr(module, "complete_manifest", complete)
+    monkeypatch.setattr(module, "LARGE_STATE_BYTES", 1)
+    monkeypatch.setattr(module, "worker_env", SimpleNamespace(is_launched=True, bucket_url=""))
+    worker = open_worker(directory)
+    with worker.writing_final(snapshot(3), 3):
+        pass
+    worker.await_completion()
+    assert before == [({"sha256", "crc32"}, 4)]
+    assert list_sums() == {"sha256"} and load_weight(worker) == 3
+    assert sorted(os.listdir(directory)) == [name_step(step) for step in (1, 2, 3)]

@@ -551,14 +551,15 @@ def test_the_stream_is_closed_only_when_the_keeper_changes():
     assert closed and store._connect_at == 0
 
 
-@pytest.mark.parametrize(("wanted", "patience", "last"), [(1, 9, 1), (7, 9, 7), (7, 1.5, 3)])
+@pytest.mark.parametrize(("wanted", "patience", "last"), [(1, 9, 1), (7, 9, 7), (7, 2, 4)])
 def test_a_fixed_world_waits_for_a_peer_until_its_patience_ends(
     wanted, patience, last, monkeypatch
 ):
     shared, steps = dist.HashStore(), []
     own, peer = (static_rank_store.StaticRankStore(shared, rank, 3) for rank in range(2))
 
-    def advance(_seconds=0):
+    def advance(seconds=0):
+        assert 0 <= seconds < 1
         steps.append(record(1, len(steps) + 1))
         peer.publish(steps[-1])
         peer.set_reached(steps[-1].stamp)

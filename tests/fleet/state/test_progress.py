@@ -10,6 +10,7 @@ from shoal.fleet.state.progress import (
     GatherMessage,
     MessageKind,
     StopPoint,
+    TopRecord,
     TrainingProgress,
     extend_lineage,
 )
@@ -124,3 +125,17 @@ def test_an_evaluation_takes_each_sample_once_and_in_order():
     assert joiner == EvaluationState(calls=1, cursor=2, parts=[b"\0\1"], finished=[b"v"])
     joiner.add_round([chunk(0, 2), chunk(2, 4), chunk(4, 6)])
     assert joiner == EvaluationState(calls=2, finished=[b"\0\1", b"\2\3", b"\4\5"])
+
+
+def test_a_joiner_receives_the_evaluations_that_it_cannot_repeat():
+    top = TopRecord(3, is_open=True, values={"model": b"m"}, scores={"0": b"s"}, goes_on=True)
+    state = EvaluationState(top=top, setup_scores={"0": b"first", "1": b"second"})
+    joiner = EvaluationState()
+    joiner.load_state_dict(state.state_dict())
+    assert joiner == state
+
+
+def test_an_earlier_releases_evaluation_state_has_no_recorded_scores():
+    state = EvaluationState(top=TopRecord(3), setup_scores={"0": b"first"})
+    state.load_state_dict({"calls": 2, "cursor": 0, "parts": [], "finished": []})
+    assert state == EvaluationState(calls=2)
