@@ -65,6 +65,8 @@ def test_membership_event_line():
     down = {**row, "kind": "kill", "lr_target": 0.1, "ramp_end_step": None, "group": 1}
     assert describe_event(down).startswith("w1, w2 failed at step 40 in group 1,")
     assert describe_event(down).endswith("and learning rate 0.1.")
+    replaced = down | {"is_intermediate": True}
+    assert describe_event(replaced) == "w1, w2 failed at step 40 in group 1."
 
 
 def test_only_unexpected_exits_are_printed():

@@ -232,6 +232,7 @@ class RunRecorder:
         joined = {name for change in self.changes if change.kind == "join" for name in change.names}
         reporter = next((r for r, name in enumerate(membership.names) if name not in joined), None)
         changes = [c for c in self.changes if not c.names or reporter in membership.ranks]
+        last = self.changes[-1]
         self.changes = []
         for change in changes:
             event = {
@@ -244,6 +245,8 @@ class RunRecorder:
                 "seconds_without_progress": round(self._last_commit - previous, 4),
                 **common,
             }
+            if change is not last:  # The batch and the rate are those after the last change.
+                event["is_intermediate"] = True
             self.notify(event, _format_change(event))
         return bool(changes)
 

@@ -39,6 +39,8 @@ class FakeGroup:
     def close(self):
         self.is_closed = True
 
+    abort = close
+
 
 class FakePeers:
     """The surroundings of worker w0. Every request for a quorum takes one second.

@@ -504,3 +504,16 @@ def test_a_request_says_whether_the_script_needs_rank_zero(make):
     fleet.link.needs_rank_zero = True
     renew(fleet, {"w1": {"start_rank": 0}})
     assert fleet.requests[0].needs_rank_zero is True
+
+
+@pytest.mark.parametrize("is_needed", [False, True])
+def test_the_warning_about_a_silent_peer_says_whether_training_waits(make, caplog, is_needed):
+    fleet = make()
+    fleet.link.state = replace(fleet.link.state, awaits_rank_zero=True)
+    fleet.link.needs_rank_zero = is_needed
+    renew(fleet, {"w1": {"start_rank": 0}, "w2": {"start_rank": 2}})
+    for name in "w1", "w2":
+        fleet.world._on_silent_peer(name)
+    rank_zero, other = list_warnings(caplog)
+    assert ("training waits" in rank_zero) == is_needed
+    assert other == "Worker w2 is not responding. Continuing without it."

@@ -313,6 +313,16 @@ def test_a_resume_names_the_rate_that_the_loop_has_set(loads_own_checkpoint, tmp
     assert outcomes == ([] if loads_own_checkpoint else [expected])
 
 
+def test_a_size_that_took_no_step_is_marked() -> None:
+    script = [VirtualEvent(kind=kind, at_step=2) for kind in ("kill", "join")]
+    world = VirtualWorld(3, script)
+    events: list[dict[str, Any]] = []
+    world.event = lambda row: events.append(dict(row))  # type: ignore[method-assign]
+    train(world, data=classes(200), epochs=1, local_batch=8)
+    marks = {e["kind"]: e.get("is_intermediate") for e in events if "workers_after" in e}
+    assert marks == {"kill": True, "join": None}
+
+
 def test_one_line_per_membership_change(caplog: pytest.LogCaptureFixture) -> None:
     """Printed, and stored with step, samples, workers, batch, lr now and target, ramp end."""
     script = [

@@ -282,6 +282,8 @@ def _describe_change(row: Row, names: str) -> str:
     group = "" if row.get("group") is None else f" in group {row['group']}"
     change = f"{names} {_CHANGES[row['kind']]}" if names else "The workers changed"
     text = f"{change} at step {row.get('step')}{group}"
+    if row.get("is_intermediate"):  # The next change says how training continues.
+        return f"{text}."
     text += f", which makes {count_workers(row.get('workers_after'))}. Training continues"
     # A resumed worker did not see the whole pause.
     if names and row.get("seconds_without_progress") is not None:
