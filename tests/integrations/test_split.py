@@ -147,6 +147,19 @@ def test_a_constant_batch_warns_about_a_trainer_callback(caplog):
     assert f"Counting.on_substep_end at {__file__}:" in warning
 
 
+def test_a_constant_batch_does_not_warn_about_llama_factorys_check_for_an_abort(caplog):
+    class LogCallback(test_transformers.TrainerCallback):
+        __module__ = "llamafactory.train.callbacks"
+
+        def on_substep_end(self, *_, **__):
+            pass
+
+    trainer = test_transformers.build({"batch_policy": "constant:16"}, num_train_epochs=1)
+    trainer.add_callback(LogCallback())
+    trainer.train()
+    assert list_warnings(caplog) == []
+
+
 def test_a_constant_batch_warns_about_accelerates_registered_objects(caplog):
     accelerator, model, optimizer, loader, *_ = test_accelerate.prepare(
         {"batch_policy": "constant:8"}

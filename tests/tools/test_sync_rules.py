@@ -8,6 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from tests.launcher.test_multi_host import hosts  # noqa: F401
 from tests.launcher.two_machines import SETTINGS, TwoMachines
 from tests.tools.job import Job
@@ -35,7 +36,7 @@ def test_trl_sft_trains_through_a_kill_of_the_leader(form, hosts, tmp_path):  # 
     assert len(set(last_round["local_leaders"])) == workers_each
 
     saved = load_file(job.directory / "out/model.safetensors")
-    final = load_file(job.run_dir / "model.safetensors")
+    final = Checkpointer(job.run_dir / "checkpoints", every_seconds=None).load_newest()["model"]
     torch.testing.assert_close(saved, {name: final[name] for name in saved}, rtol=0, atol=0)
     checkpoints = (job.directory / "out").glob("checkpoint-*")
     newest = max(checkpoints, key=lambda path: int(path.name.rpartition("-")[2]))

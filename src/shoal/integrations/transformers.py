@@ -81,6 +81,8 @@ TrainerT = TypeVar("TrainerT", bound=Trainer)
 
 _OLDEST_VERSION = (5, 6)
 _NEWEST_TESTED_VERSION = Version(private_names.TESTED_VERSIONS["transformers"]).release
+# Their `on_substep_end` only checks for an abort, so the number of its calls changes no result.
+_REPEATABLE_CALLBACKS = ("llamafactory.train.callbacks.LogCallback",)
 
 _CLASSES = Patch(
     "The classes of a Hugging Face trainer and of its accelerator",
@@ -403,7 +405,12 @@ class ShoalTrainer(Trainer):
         tokens = state.num_input_tokens_seen, vars(self).get("_total_train_tokens")
         batches, items, flos = self._fetch_batches(step)
         if run.has_extra_passes(step):
-            hooks = (callback.on_substep_end for callback in self.callback_handler.callbacks)
+            hooks = (
+                callback.on_substep_end
+                for callback in self.callback_handler.callbacks
+                if f"{type(callback).__module__}.{type(callback).__name__}"
+                not in _REPEATABLE_CALLBACKS
+            )
             run.warn_about_hooks(hooks, "transformers")
         self._accumulate_gradients(step, batches, items)
         max_norm = args.max_grad_norm if args.max_grad_norm > 0 else math.inf
