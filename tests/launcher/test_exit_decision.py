@@ -139,6 +139,7 @@ REMOTE        |   1 | is_finished                   | elsewhere  | none |
 
 ATTEMPT       |   1 |                               | crash      | +0, +0.5, stop 1 | --max-restarts 2
 ATTEMPT       |  -9 |                               | killed     | +0, +0.5, stop 75 | --max-restarts 2
+ATTEMPT       |   0 | hang                          | hang       | +0, +0.5, stop 75 | --max-restarts 2
 ATTEMPT       |  75 |                               | resumable  | +0, +0.5, stop 1 | --max-restarts 2
 ATTEMPT       |   1 | advancing                     | crash      | +0, +0, +0, +0 |
 ATTEMPT       |   1 | is_finished                   | crash      | stop 1 | Another rank had finished

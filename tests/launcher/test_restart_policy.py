@@ -187,6 +187,10 @@ def test_progress_needs_steps_of_the_workers_own(fields, steps, commits, has_pro
     assert bool(measure_progress(worker)) == has_progress
 
 
+def test_a_worker_that_has_reported_no_step_has_made_no_progress():
+    assert measure_progress(member(row={"commits": 1}, first_step=0, code=-9)) == ()
+
+
 @pytest.mark.parametrize(
     ("reached", "failures"),
     [

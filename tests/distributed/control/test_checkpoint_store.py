@@ -147,6 +147,24 @@ def test_others_see_a_draft_grow_and_fail(store):
     assert store.inspect(PENDING) == {"parts": [], "drafts": {}, "errors": {"shard-0.0": "full"}}
 
 
+def test_a_failure_is_reported_without_waiting_for_the_disk(store):
+    store.claim(DRAFT)
+    store.abandon(DRAFT, "full")
+    os.fsync.assert_not_called()
+
+
+def test_a_draft_that_is_finished_while_it_is_inspected_is_left_out(store, monkeypatch):
+    def finish_then_answer(path):
+        store.finish(DRAFT, f"{PENDING}/shard-0")
+        return True
+
+    store.claim(DRAFT)
+    with monkeypatch.context() as patch:
+        patch.setattr("pathlib.Path.is_dir", finish_then_answer)
+        status = store.inspect(PENDING)
+    assert status == {"parts": [], "drafts": {}, "errors": {}}
+
+
 def test_a_long_file_is_synced_as_it_grows_and_read_in_blocks(store):
     store.claim(DRAFT)
     whole = bytes(BLOCK_BYTES)
