@@ -58,7 +58,7 @@ test-frameworks: install $(VENV)/trl/site-packages $(VENV)/deepspeed/site-packag
 CORE_CELLS := ddp-unedited-kill_all ddp-ported-shrink trl_sft-ported-kill lightning_fit-unedited-signal
 test-frameworks-core: install $(VENV)/trl/site-packages $(VENV)/omegaconf/site-packages
 	$(BIN)/python -m pytest $(CORE_CELLS:%='tests/frameworks/test_scenarios.py::test_cell[%]')
-	PYTHONPATH=$(VENV)/trl/site-packages:$(VENV)/omegaconf/site-packages \
+	PYTHONPATH=$(VENV)/trl/site-packages:$(VENV)/omegaconf/site-packages$${PYTHONPATH:+:$$PYTHONPATH} \
 		$(BIN)/python -m pytest tests/_support/test_private_names.py -k "trl or omegaconf"
 
 # Each tool pins its own libraries. pip has the CPU build of the torch that Axolotl needs.

@@ -25,8 +25,6 @@ LONG_PARTS = {
     "long-adapters": ("integrations", "parity", "sharding"),
     "long-studies": ("study", "simulation"),
 }
-# The slow tests in these directories are left to the release check too, because CI has no time for them.
-RELEASE_GROUPS = ("tests/recipes/", "tests/reproduce/")
 SUITES = (
     *("fast", "slow", "install", "frameworks", "tools", "versions", "gpu", "cuda", "nightly"),
     *(*LONG_PARTS, "long-training"),
@@ -58,13 +56,12 @@ def find_suite(file, marks):
     for suite in ("nightly", "cuda", "gpu", "frameworks", "tools", "versions"):
         if suite in marks:
             return suite
-    is_slow = bool(marks & {"slow", "processes"})
-    if "release_check" in marks or (is_slow and file.startswith(RELEASE_GROUPS)):
+    if "release_check" in marks:
         directory = Path(file).parts[1]
         return next((part for part in LONG_PARTS if directory in LONG_PARTS[part]), "long-training")
     if "install" in marks:
         return "install"
-    return "slow" if is_slow else "fast"
+    return "slow" if marks & {"slow", "processes"} else "fast"
 
 
 def read_module_marks(path):
