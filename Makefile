@@ -212,10 +212,12 @@ nightly: install
 	.ci/setup $(BIN)/python -m tests.nightly $(MINUTES)
 
 # The branch coverage of CI's tests, in all of their processes. COVERED names the targets to measure.
+# Some tests fail while they are traced (see docs/contributing.md), which must not leave out the rest.
 COVERED ?= test test-frameworks-core test-slow
 coverage: install
 	$(INSTALL) --python $(VENV) coverage
-	.ci/setup $(BIN)/python tests/branch_coverage.py $(MAKE) --keep-going $(COVERED)
+	.ci/setup $(BIN)/python tests/branch_coverage.py \
+		$(MAKE) --ignore-errors $(COVERED) PYTEST_OPTIONS="--timeout 900"
 
 # AREAS names those of tests/mutation/areas.toml to run, by default all.
 mutation: install

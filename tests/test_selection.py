@@ -99,10 +99,11 @@ def test_fast_tests_are_those_of_no_other_target():
     assert select(items) == items
 
 
-def test_the_release_check_has_the_slow_tests_of_its_groups():
-    items = [Item(*marks, file="tests/recipes/test_one.py") for marks in ([], ["slow"])]
-    assert select(items, suite="fast") == items[:1]
-    assert select(items, suite="long-recipes") == items[1:]
+def test_only_a_mark_leaves_a_test_to_the_release_check():
+    slow = Item("slow", file="tests/recipes/test_one.py")
+    marked = Item("slow", "release_check", file="tests/recipes/test_one.py")
+    assert select([slow, marked], suite="slow") == [slow]
+    assert select([slow, marked], suite="long-recipes") == [marked]
 
 
 def test_the_longest_files_start_first(tmp_path, monkeypatch):
