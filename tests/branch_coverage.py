@@ -66,7 +66,7 @@ def main(command):
         ("Lines", totals["covered_lines"], totals["num_statements"]),
     ]:
         print(f"{name}: {covered:,} of {total:,} ({covered / total:.2%})")
-    print(f"The command's exit code was {code}. {out / 'coverage.json'} has each file's branches.")
+    print(f"{out / 'coverage.json'} has each file's branches.")
     return code
 
 
