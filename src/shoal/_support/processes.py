@@ -18,6 +18,8 @@ from typing import IO
 
 # Schedulers announce a job's end with these, often to all its processes.
 SCHEDULER_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+# A worker prints its stack at this signal. Schedulers and scripts already use SIGUSR1 and SIGUSR2.
+STACK_SIGNAL = signal.SIGRTMAX - 1 if hasattr(signal, "SIGRTMAX") else signal.SIGPROF
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 INTERNET = (socket.AF_INET, socket.AF_INET6)
@@ -33,6 +35,18 @@ def die_with_parent(parent: int | None = None) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     if parent is not None and os.getppid() != parent:
         os._exit(1)
+
+
+def signal_main_thread(pid: int, signum: int) -> None:
+    """Signal a process's main thread. Where the C library has no ``tgkill``, any thread may get it."""
+    try:
+        tgkill = ctypes.CDLL(None, use_errno=True).tgkill
+    except AttributeError:
+        os.kill(pid, signum)
+        return
+    if tgkill(pid, pid, int(signum)) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
 
 
 def is_running(pid: int) -> bool:

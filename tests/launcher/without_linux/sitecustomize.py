@@ -46,7 +46,7 @@ def check_path(path):
 def audit(event, arguments):
     if event in ("open", "os.listdir", "os.scandir"):
         check_path(arguments[0])
-    elif event == "ctypes.dlsym" and arguments[1] in ("prctl", "malloc_trim", "syscall"):
+    elif event == "ctypes.dlsym" and arguments[1] in ("prctl", "malloc_trim", "syscall", "tgkill"):
         raise AttributeError(arguments[1])
     elif event == "ctypes.dlopen" and arguments[0] == "libc.so.6" and is_called_by_shoal():
         raise OSError("hidden")

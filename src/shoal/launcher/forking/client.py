@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import IO, ClassVar, NoReturn
 
 from shoal._support.fs import open_nameless_file
-from shoal._support.processes import LoggedTerminal, adopt_orphans
+from shoal._support.processes import STACK_SIGNAL, LoggedTerminal, adopt_orphans, signal_main_thread
 from shoal._support.worker_env import RUN_FILES_VARIABLE
 from shoal.launcher.forking.preload import is_per_process
 from shoal.launcher.forking.server import RESTART_MARK, SERVER_VARIABLE
@@ -181,7 +181,8 @@ class ChildProcess:
 
     def send(self, signum: int) -> None:
         """Send a signal to the process only."""
-        self._signal(os.kill, signum)
+        # A thread that is starting can take a process's signal first, and has no stack to print.
+        self._signal(signal_main_thread if signum == STACK_SIGNAL else os.kill, signum)
 
     def kill(self) -> None:
         """Send SIGKILL to the whole process group."""

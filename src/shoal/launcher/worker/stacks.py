@@ -6,16 +6,14 @@ A signal handler in C writes it to the worker's log, so this works while native 
 from __future__ import annotations
 
 import faulthandler
-import signal
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from shoal._support.fs import read_tail
 from shoal._support.patches import Patch
+from shoal._support.processes import STACK_SIGNAL
 
-# Schedulers and scripts already use SIGUSR1 and SIGUSR2.
-STACK_SIGNAL = signal.SIGRTMAX - 1 if hasattr(signal, "SIGRTMAX") else signal.SIGPROF
 _HEADER = "Stack (most recent call first):\n"
 _WAIT_SECONDS = 1.0
 _POLL_SECONDS = 0.05
@@ -28,7 +26,7 @@ _HANDLER = Patch(
 
 
 def print_stack_on_signal() -> None:
-    """Install the handler. The kernel gives the signal to the main thread, unless that blocks it."""
+    """Install the handler. It prints the thread that gets the signal, so send that to the main thread."""
     faulthandler.register(STACK_SIGNAL, file=2, all_threads=False)
     _HANDLER.track(lambda: faulthandler.unregister(STACK_SIGNAL))
 
