@@ -19,12 +19,15 @@ class Run:
         for member in [self.registry.add(host) for host in hosts]:
             self.train(member)
 
-    def train(self, member):
+    def report(self, member, steps):
         self.routes.on_setup_position(member.name)
         self.registry.routes.record_connect(member.name, 1, member.host)
-        for step in (1, 20):
+        for step in steps:
             row = {"step": step, "commits": step, "needs_rank_zero": self.needs_rank_zero}
             self.registry.routes.on_progress(member.name, row, 0.0)
+
+    def train(self, member):
+        self.report(member, steps=(1, 20))
         self.keeper.update(0)
 
     def lose(self, name, code=-9, *, is_replaced=False):
@@ -56,6 +59,40 @@ def test_one_survivor_restarts_if_the_script_needs_it(needs_rank_zero):
     run.lose("w0")
     run.keeper.update(1)
     assert run.leaving == ["w2"] * needs_rank_zero and run.registry.size.target_local == 2
+
+
+@pytest.mark.parametrize(("steps", "leaving"), [((20, 21), ["w1"]), ((20,), []), ((), [])])
+def test_another_survivor_restarts_only_if_the_new_rank_zero_has_trained(steps, leaving):
+    """The new rank 0 reports and is killed between two updates."""
+    run = Run()
+    run.lose("w0")
+    run.lose("w2", code=75, is_replaced=True)
+    run.report(run.registry.add(), steps)
+    run.lose("w3")
+    assert run.leaving == leaving
+
+
+@pytest.mark.parametrize(("joiner", "leaving"), [("w3", ["w1"]), ("w4", [])])
+def test_a_survivors_report_shows_that_the_new_rank_zero_has_trained(joiner, leaving):
+    """None of the new rank 0's reports of a step arrives."""
+    run = Run()
+    run.lose("w0")
+    run.lose("w2", code=75, is_replaced=True)
+    run.report(run.registry.add(), steps=())
+    run.lose("w3")
+    run.keeper.on_join([joiner])
+    run.keeper.update(1)
+    assert run.leaving == leaving
+
+
+def test_the_lost_rank_zeros_own_steps_do_not_restart_a_second_survivor():
+    run = Run(("", "a", "a", "a"))
+    run.lose("w0")
+    assert run.leaving == ["x3"]
+    run.lose("x3", code=75)
+    run.keeper.on_join(["w0"])
+    run.keeper.update(29)
+    assert run.waits and not run.leaving
 
 
 def test_no_survivor_restarts_while_the_run_waits_for_its_minimum():

@@ -304,6 +304,8 @@ class FleetKeeper:
                 # The writer is the one that started as rank 0, if that worker is present.
                 self._has_finished_without_rank_zero = member is not None and member.start_rank != 0
                 self.registry.finish(name, holders if isinstance(holders, list) else ())
+            if kind == "join" and isinstance(names := row.get("names"), list):
+                self._rank_zero.on_join(names)
             if kind == "stop_step" and not self.registry.state.stopping:
                 self.stop()
             if kind == "checkpoint":

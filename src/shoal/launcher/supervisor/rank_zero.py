@@ -10,7 +10,7 @@ joins in time. They never wait inside an evaluation or a collective between step
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from shoal.launcher.membership.mode import ModeService
 from shoal.launcher.membership.records import WorkerRecord
@@ -36,6 +36,7 @@ class RankZeroKeeper:
         self._idle_since: float | None = None
         self._missing_since: float | None = None
         self._has_restarted = False  # since a rank 0 has last made progress
+        self._replaced_holder: WorkerRecord | None = None  # whose loss caused that restart
 
     def update(self, now: float, *, has_device_set_aside: bool = False) -> None:
         """Restart a survivor or end the others' wait, if either is due. Call it before starting workers."""
@@ -45,6 +46,9 @@ class RankZeroKeeper:
         self._first_holder = self._first_holder or holder
         is_needed = any(m.row.get("needs_rank_zero") for m in registry.alive())
         is_needed &= registry.groups is None  # Every group has a rank 0 of its own.
+        # A holder may have trained and exited since the last update.
+        if holder is not None and measure_progress(holder):
+            self._note_progress(holder)
         self._limit_wait(holder, now)
         if state.is_ending or state.is_handing_over or not is_needed:
             self._idle_since = None
@@ -54,12 +58,20 @@ class RankZeroKeeper:
             self._idle_since = None
             if holder.is_training or (holder.at_barrier and holder.start_rank != 0):
                 registry.set_awaits_rank_zero(holder.start_rank == 0)
-            if measure_progress(holder):
-                self._has_restarted = False
         elif holder is not None and holder.code == SUCCESS and holder.leave_requested_at is None:
             registry.set_awaits_rank_zero(False)  # Its replacement would end in the same way.
         else:
             self._restore(holder, now, has_device_set_aside=has_device_set_aside)
+
+    def on_join(self, names: Collection[str]) -> None:
+        """Record that a survivor has made a step with these workers, whose own reports a kill can lose."""
+        holder = self._modes.find_rank_zero()
+        if holder is not None and holder.name in names:
+            self._note_progress(holder)
+
+    def _note_progress(self, holder: WorkerRecord) -> None:
+        if holder is not self._replaced_holder:
+            self._has_restarted = False
 
     def _limit_wait(self, holder: WorkerRecord | None, now: float) -> None:
         """A set-up has no time limit, but the others need not wait for all of it."""
@@ -105,6 +117,7 @@ class RankZeroKeeper:
             self._stop_waiting("The last worker cannot restart, since it is on another machine.")
             return
         self._has_restarted = True
+        self._replaced_holder = lost
         self._note(
             f"Restarting {survivor.name} as rank 0, because the script has read its rank before training."
         )
