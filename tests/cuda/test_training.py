@@ -188,13 +188,18 @@ def compute_loss(weights):
     return torch.nn.functional.cross_entropy(model(x), y).item()
 
 
-@pytest.mark.parametrize("rule", ["leader", "diloco"])
+# With the script's momentum and such short rounds, the default outer momentum makes the loss oscillate.
+@pytest.mark.parametrize(
+    "rule",
+    ["leader:sync_every=2", "diloco:sync_every=2,outer_momentum=0.5"],
+    ids=["leader", "diloco"],
+)
 def test_a_disturbed_port_learns_under_a_sync_rule(tmp_path, rule):
     job = Job(tmp_path, "ddp", TRAININGS["ddp"].edits)
     arguments = "--batch 4 --accumulation 2 --fp16-compiled"
-    disturb(job, f"--sync {rule}:sync_every=2 train.py {arguments}", workers=3, fewer_workers=2)
+    disturb(job, f"--sync {rule} train.py {arguments}", workers=3, fewer_workers=2)
     first_loss = compute_loss(task.make_classifier().state_dict())
-    assert compute_loss(job.read_weights()) < first_loss - 0.1
+    assert compute_loss(job.read_weights()) < 0.6 * first_loss
     assert job.read_summary()["samples_missed"] == 0
     assert list_warnings(job) == []
 
