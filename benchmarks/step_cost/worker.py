@@ -6,6 +6,7 @@ import gc
 import json
 import os
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -23,6 +24,7 @@ LOCAL_BATCH = 2
 # The epoch's last step has a vote, so it is not counted. The checkpoint precedes it.
 COUNTED_STEPS = 20
 _LEFT_BYTES = 2**12
+_MAX_POLLS = 50
 _GLOO_METHODS = (
     "allreduce allgather alltoall_base barrier broadcast gather reduce scatter send recv"
 )
@@ -119,14 +121,29 @@ def train(system: str, case: str, gpu: int, gloo_calls: Counter[str]) -> dict[st
     return {**peaks, "steps": steps}
 
 
-def free_memory(gpu: int) -> None:
-    """Release all of the previous case, of which NCCL's backend keeps the last bucket."""
+def count_left_bytes(gpu: int) -> int:
+    """Collect the garbage, and return the most memory that any rank still has allocated."""
     dist.all_reduce(torch.zeros(1, device=gpu))
     torch.cuda.synchronize()
     gc.collect()
     torch.cuda.empty_cache()
-    if (left_bytes := torch.cuda.memory_allocated()) > _LEFT_BYTES:
-        raise RuntimeError(f"An earlier case still holds {left_bytes} bytes.")
+    left_bytes = torch.tensor([torch.cuda.memory_allocated()], device=gpu)
+    dist.all_reduce(left_bytes, dist.ReduceOp.MAX)
+    return int(left_bytes)
+
+
+def free_memory(gpu: int) -> None:
+    """Release all of the previous case.
+
+    NCCL's backend keeps a bucket until its watchdog thread has seen the all-reduce end, which it checks
+    every 0.1 s, and a later collective has started.
+    """
+    polls = 0
+    while (left_bytes := count_left_bytes(gpu)) > _LEFT_BYTES:
+        polls += 1
+        if polls > _MAX_POLLS:
+            raise RuntimeError(f"An earlier case still holds {left_bytes} bytes.")
+        time.sleep(0.1)
     torch.cuda.reset_peak_memory_stats()
 
 
