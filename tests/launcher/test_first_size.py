@@ -13,7 +13,7 @@ from tests.fleet.default_group.launching import launch
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 SCRIPT = """
-import json, os, sys, torch, shoal, torch.distributed as dist
+import json, os, sys, time, torch, shoal, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 faults = json.loads(sys.argv[1])
 here, name = os.path.dirname(__file__), os.environ["SHOAL_WORKER"]
@@ -35,11 +35,12 @@ torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).double())
 optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=3 * len(loader))
-fleet = shoal.init(model, optimizer, batch_policy="split:12")
+options = {"sync": shoal.sync.Leader(sync_every=2)} if faults.get("sync") else {"batch_policy": "split:12"}
+fleet = shoal.init(model, optimizer, **options)
 for epoch in fleet.epochs(3):
     loader.sampler.set_epoch(epoch)
     for inputs, targets in fleet.batches(loader):
-        if fleet.step_count == faults.get(name):
+        if faults.get(name) in (fleet.step_count, "first"):
             os.kill(os.getpid(), 9)
         loss = torch.nn.functional.mse_loss(model(inputs), targets)
         if len(inputs) > faults.get("memory", 12):
@@ -48,7 +49,8 @@ for epoch in fleet.epochs(3):
         loss.backward()
         optimizer.step()
         scheduler.step()
-        if faults.get("reads_rank") and dist.get_rank() == 0:
+        time.sleep(faults.get("pause", 0))
+        if faults.get("reads_rank") and faults.get("logs", True) and dist.get_rank() == 0:
             log.write(f"{fleet.step_count} {is_main}\\n")
         if fleet.step_count == faults.get("stop") and dist.get_rank() == 0:
             fleet._session.recorder.event({"kind": "stop_step"})
@@ -133,6 +135,17 @@ def test_no_step_runs_without_a_worker_that_started_as_rank_zero(tmp_path, undis
     assert code == 0 and re.findall(r"Restarting (\w+) as rank 0", log) == ["w2", "w1"], log
     assert (tmp_path / "steps").read_text().splitlines() == [f"{n} True" for n in range(1, 25)]
     torch.testing.assert_close(read_weights(tmp_path), undisturbed[True])
+
+
+@pytest.mark.parametrize("sync", [False, True], ids=["steps", "rounds"])
+def test_a_new_rank_zero_that_dies_at_once_costs_no_other_survivor(tmp_path, undisturbed, sync):
+    """The pauses leave the supervisor time to restart the last worker, which it must not do."""
+    faults = {"reads_rank": True, "logs": False, "pause": 0.2, "w0": 5, "w3": "first"}
+    code, log = train(tmp_path, "--workers", 3, "--max-restarts", 0, sync=sync, **faults)
+    assert code == 0 and re.findall(r"Restarting (\w+) as rank 0", log) == ["w2"], log
+    assert "training continues without a worker that has started as rank 0" in log
+    if not sync:
+        torch.testing.assert_close(read_weights(tmp_path), undisturbed[True])
 
 
 def test_survivors_without_enough_memory_lose_no_step_and_wait_for_the_replacement(

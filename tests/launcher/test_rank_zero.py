@@ -80,7 +80,7 @@ def test_a_survivors_report_shows_that_the_new_rank_zero_has_trained(joiner, lea
     run.lose("w2", code=75, is_replaced=True)
     run.report(run.registry.add(), steps=())
     run.lose("w3")
-    run.keeper.on_join([joiner])
+    run.keeper.on_first_step([joiner])
     run.keeper.update(1)
     assert run.leaving == leaving
 
@@ -90,7 +90,7 @@ def test_the_lost_rank_zeros_own_steps_do_not_restart_a_second_survivor():
     run.lose("w0")
     assert run.leaving == ["x3"]
     run.lose("x3", code=75)
-    run.keeper.on_join(["w0"])
+    run.keeper.on_first_step(["w0"])
     run.keeper.update(29)
     assert run.waits and not run.leaving
 

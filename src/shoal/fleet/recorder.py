@@ -234,6 +234,10 @@ class RunRecorder:
         changes = [c for c in self.changes if not c.names or reporter in membership.ranks]
         last = self.changes[-1]
         self.changes = []
+        # A joiner may have failed before this step, and takes no part in a local one.
+        trained = [name for name in membership.names if name in joined]
+        if trained and samples is None and reporter in membership.ranks:
+            self._world.event({"kind": "first_step", "names": trained})  # for the launcher alone
         for change in changes:
             event = {
                 "kind": change.kind,

@@ -323,6 +323,15 @@ def test_a_size_that_took_no_step_is_marked() -> None:
     assert marks == {"kill": True, "join": None}
 
 
+def test_one_survivor_reports_a_joiners_first_step() -> None:
+    def work(world):
+        train(world, data=classes(200), epochs=1, local_batch=8)
+        return [event["kind"] for event in world.events]
+
+    kinds = list(itertools.chain(*run_workers(3, work, ThreadScript(joins={2: 2}))))
+    assert (kinds.count("join"), kinds.count("first_step")) == (1, 1)
+
+
 def test_one_line_per_membership_change(caplog: pytest.LogCaptureFixture) -> None:
     """Printed, and stored with step, samples, workers, batch, lr now and target, ramp end."""
     script = [

@@ -293,6 +293,9 @@ class FleetKeeper:
             if kind == "loop_end":
                 self.exits.on_loop_end(name, row.get("model_error"))
                 continue
+            if kind == "first_step" and isinstance(names := row.get("names"), list):
+                self._rank_zero.on_first_step(names)
+                continue
             member = self.registry.get(name)
             more = {} if member is None else member.group_field
             fields = {**more, "worker": name, **{k: v for k, v in row.items() if k != "kind"}}
@@ -304,8 +307,6 @@ class FleetKeeper:
                 # The writer is the one that started as rank 0, if that worker is present.
                 self._has_finished_without_rank_zero = member is not None and member.start_rank != 0
                 self.registry.finish(name, holders if isinstance(holders, list) else ())
-            if kind == "join" and isinstance(names := row.get("names"), list):
-                self._rank_zero.on_join(names)
             if kind == "stop_step" and not self.registry.state.stopping:
                 self.stop()
             if kind == "checkpoint":

@@ -63,8 +63,8 @@ class RankZeroKeeper:
         else:
             self._restore(holder, now, has_device_set_aside=has_device_set_aside)
 
-    def on_join(self, names: Collection[str]) -> None:
-        """Record that a survivor has made a step with these workers, whose own reports a kill can lose."""
+    def on_first_step(self, names: Collection[str]) -> None:
+        """Record that a survivor has committed a step with these joiners, whose reports a kill can lose."""
         holder = self._modes.find_rank_zero()
         if holder is not None and holder.name in names:
             self._note_progress(holder)
