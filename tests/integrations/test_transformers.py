@@ -159,6 +159,39 @@ def test_a_streams_epoch_is_the_share_of_the_run(accumulation):
     assert list_epochs({}) == list_epochs(None) == pytest.approx([1 / 3, 2 / 3, 1])
 
 
+class Halving(Trainer):
+    def training_step(self, *args):
+        loss = super().training_step(*args)
+        loss /= 2
+        return loss
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_the_log_has_the_loss_that_training_step_returns(script):
+    def worker(world):
+        trainer = elastic(build(kind=Halving), world=world, batch_policy="constant:8")
+        trainer.train()
+        return trainer
+
+    expected = outcome(train(kind=Halving))
+    for trainer in survivors(3, worker, SCRIPTS[script]):
+        assert_close(outcome(trainer), expected)
+
+
+def test_an_epoch_begins_with_its_number_after_a_shortened_one(monkeypatch):
+    monkeypatch.setenv("SHOAL_OVERRIDES", json.dumps(RunOverrides(epoch_steps=2).to_dict()))
+    epochs = []
+
+    class Recording(TrainerCallback):
+        def on_epoch_begin(self, args, state, control, **_):
+            epochs.append(state.epoch)
+
+    trainer = build({})
+    trainer.add_callback(Recording())
+    trainer.train()
+    assert epochs == [0, 1, 2]
+
+
 def test_one_worker_under_leader():
     assert_close(outcome(train({"sync": shoal.sync.Leader()})), outcome(train()))
 

@@ -385,6 +385,9 @@ class ShoalTrainer(Trainer):
             limits = total, self.state.max_steps if self._ends_inside_epoch else None
         with closing(run.epochs(*limits)) as epochs:
             for is_under_way in epochs:
+                if not is_under_way and run.epoch_batches != math.inf:
+                    # `shoal check` ends epochs early, and a data set may read this number.
+                    self.state.epoch = max(self.state.epoch or 0, run.position.epoch)
                 with run.running_hooks(replay=is_under_way):
                     self._call_event("on_epoch_begin")
                 run.start()
@@ -412,7 +415,8 @@ class ShoalTrainer(Trainer):
                 not in _REPEATABLE_CALLBACKS
             )
             run.warn_about_hooks(hooks, "transformers")
-        self._accumulate_gradients(step, batches, items)
+        own_offset = self._accumulate_gradients(step, batches, items)
+        log_offset = self._sum_log_offsets(step, own_offset)
         max_norm = args.max_grad_norm if args.max_grad_norm > 0 else math.inf
         if self._trained_module is self.model_wrapped:
             norm = step.clip_grad_norm_(max_norm)
@@ -438,7 +442,9 @@ class ShoalTrainer(Trainer):
             # A round has given it the fastest worker's count.
             skipped_steps = max(0, run.fleet.step_count - state.global_step - 1)
         # Trainer divides this sum by the difference of the step counts.
-        self._tr_loss += 0.0 if math.isnan(step.loss) else step.loss * (1 + skipped_steps)
+        self._tr_loss += (
+            0.0 if math.isnan(step.loss) else (step.loss + log_offset) * (1 + skipped_steps)
+        )
         reference_steps = run.advance(step_batches)
         has_overflowed = run.fleet.loss_scale < loss_scale
         if is_stepped and not has_overflowed:
@@ -525,8 +531,13 @@ class ShoalTrainer(Trainer):
 
     def _accumulate_gradients(
         self, step: TrainingStep, batches: list[Any], items: list[Any]
-    ) -> None:
-        """Run Trainer's own loss formula with the numbers that it would have under DDP."""
+    ) -> float:
+        """Run Trainer's own loss formula with the numbers that it would have under DDP.
+
+        Returns:
+            By how much the losses that ``training_step`` returns for the log exceed those of its
+            backward passes.
+        """
         run = self._run
         counted = len(step) - step.plan.fillers
         count, processes = run.count_shares(step)
@@ -539,7 +550,12 @@ class ShoalTrainer(Trainer):
         if run.is_held:  # DDP keeps the running statistics of rank 0.
             run.interface.follow_rank_zero(math.ceil(count / processes))
 
+        trained_losses: list[Tensor] = []
+        offsets: list[Tensor] = []
+
         def backward(loss: Tensor, **_: Any) -> None:
+            if self._has_own_training_step:
+                trained_losses.append(loss.detach().clone())
             # DDP adds up each process's losses and averages the processes. shoal averages the batches.
             if is_sum:
                 step.backward(loss.squeeze() * (count / processes), weight=run.batch_size)
@@ -551,9 +567,26 @@ class ShoalTrainer(Trainer):
             for number, inputs in enumerate(batches, 1):
                 self.accelerator.sync_gradients = number == len(step)
                 self._track_num_input_tokens(inputs if number <= counted else _drop_rows(inputs))
-                self.training_step(self.model_wrapped, inputs, items[number - 1])
+                returned = self.training_step(self.model_wrapped, inputs, items[number - 1])
+                if len(trained_losses) == number <= counted:
+                    offsets.append(torch.as_tensor(returned).detach() - trained_losses[-1])
                 if number < len(step):
                     self._call_event("on_substep_end")
+        return float(sum(offsets))
+
+    @property
+    def _has_own_training_step(self) -> bool:
+        return type(self).training_step is not Trainer.training_step
+
+    def _sum_log_offsets(self, step: TrainingStep, own_offset: float) -> float:
+        """Return the mean offset of an equal DDP step's processes."""
+        if not self._has_own_training_step:
+            return 0.0
+        _, processes = self._run.count_shares(step)
+        is_shared = self._run.workers.step_together and sum(step.plan.all_shares) > len(step)
+        offsets = self._run.workers.gather(own_offset) if is_shared else [own_offset]
+        offset = sum(offsets) / processes
+        return offset if math.isfinite(offset) else 0.0
 
     def _update_max_steps(self) -> None:
         """Predict the step count of a run whose length is in epochs, for the current workers."""

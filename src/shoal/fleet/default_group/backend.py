@@ -258,7 +258,9 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         if len(slots) < len(parts) or (len(slots) > len(parts) and self.peers().is_in_step):
             raise UsageError(
                 f"{find_caller()}: the gather has room for {len(slots)} worker(s), but {len(parts)} take "
-                "part. Call torch.distributed.get_world_size() for every gather instead of storing it."
+                "part. Call torch.distributed.get_world_size() and get_rank() at each use instead of "
+                "storing them, also for a factor on the loss. To leave the code as it is, fix the size "
+                f"with --workers {len(slots)}:{len(slots)}."
             )
         if len(slots) > len(parts):  # A worker was lost since the caller read the size.
             warn_about_missing("a gather", len(parts), len(slots))

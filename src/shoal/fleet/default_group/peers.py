@@ -384,8 +384,8 @@ class FleetPeers:
         if not call.startswith(("all_reduce", "reduce(")):
             raise UsageError(
                 f"Workers do not step together under this sync rule, so inside an epoch {call} at "
-                f"{find_script_line()} cannot work. Call it after the loop over fleet.batches(), or "
-                "use all-reduce."
+                f"{find_script_line()} cannot work. Call it between epochs, or train without the sync "
+                "rule. A loss that gathers from all workers needs the latter."
             )
         _log.warning(
             "Workers do not step together under this sync rule, so inside an epoch %s at %s "
