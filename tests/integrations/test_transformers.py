@@ -178,6 +178,18 @@ def test_the_log_has_the_loss_that_training_step_returns(script):
         assert_close(outcome(trainer), expected)
 
 
+def test_a_returned_loss_has_the_weight_of_its_part_of_a_split_batch():
+    def list_losses(kind):
+        def worker(world):
+            trainer = elastic(build(kind=kind), world=world, batch_policy="split:16")
+            trainer.train()
+            return [row["loss"] for row in trainer.state.log_history if "loss" in row]
+
+        return survivors(3, worker, ThreadScript())[0]
+
+    assert list_losses(Halving) == pytest.approx([loss / 2 for loss in list_losses(Trainer)], 1e-5)
+
+
 def test_an_epoch_begins_with_its_number_after_a_shortened_one(monkeypatch):
     monkeypatch.setenv("SHOAL_OVERRIDES", json.dumps(RunOverrides(epoch_steps=2).to_dict()))
     epochs = []

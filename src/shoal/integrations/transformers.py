@@ -63,6 +63,7 @@ from shoal.integrations.transformers_arguments import (
 from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
+from shoal.integrations.transformers_loss import LoggedLoss
 from shoal.integrations.transformers_order import TrainerOrder
 from shoal.integrations.transformers_state import AddedAttributes, TransformersState
 from shoal.integrations.unsharding import unshard
@@ -415,8 +416,7 @@ class ShoalTrainer(Trainer):
                 not in _REPEATABLE_CALLBACKS
             )
             run.warn_about_hooks(hooks, "transformers")
-        own_offset = self._accumulate_gradients(step, batches, items)
-        log_offset = self._sum_log_offsets(step, own_offset)
+        log_offset = self._accumulate_gradients(step, batches, items)
         max_norm = args.max_grad_norm if args.max_grad_norm > 0 else math.inf
         if self._trained_module is self.model_wrapped:
             norm = step.clip_grad_norm_(max_norm)
@@ -535,8 +535,7 @@ class ShoalTrainer(Trainer):
         """Run Trainer's own loss formula with the numbers that it would have under DDP.
 
         Returns:
-            By how much the losses that ``training_step`` returns for the log exceed those of its
-            backward passes.
+            What the log adds to the step's loss; see :class:`LoggedLoss`.
         """
         run = self._run
         counted = len(step) - step.plan.fillers
@@ -550,17 +549,16 @@ class ShoalTrainer(Trainer):
         if run.is_held:  # DDP keeps the running statistics of rank 0.
             run.interface.follow_rank_zero(math.ceil(count / processes))
 
-        trained_losses: list[Tensor] = []
-        offsets: list[Tensor] = []
+        logged_loss = LoggedLoss(self)
 
         def backward(loss: Tensor, **_: Any) -> None:
-            if self._has_own_training_step:
-                trained_losses.append(loss.detach().clone())
             # DDP adds up each process's losses and averages the processes. shoal averages the batches.
             if is_sum:
-                step.backward(loss.squeeze() * (count / processes), weight=run.batch_size)
+                factor, weight = count / processes, run.batch_size
             else:
-                step.backward(loss.squeeze() * passes, weight=run.weigh_next_batch(step))
+                factor, weight = passes, run.weigh_next_batch(step)
+            logged_loss.note_backward(loss, factor, weight)
+            step.backward(loss.squeeze() * factor, weight=weight)
 
         self._call_event("on_step_begin")
         with patching(self.accelerator, backward=backward, processes=processes):
@@ -568,25 +566,11 @@ class ShoalTrainer(Trainer):
                 self.accelerator.sync_gradients = number == len(step)
                 self._track_num_input_tokens(inputs if number <= counted else _drop_rows(inputs))
                 returned = self.training_step(self.model_wrapped, inputs, items[number - 1])
-                if len(trained_losses) == number <= counted:
-                    offsets.append(torch.as_tensor(returned).detach() - trained_losses[-1])
+                if number <= counted:
+                    logged_loss.note_returned(returned)
                 if number < len(step):
                     self._call_event("on_substep_end")
-        return float(sum(offsets))
-
-    @property
-    def _has_own_training_step(self) -> bool:
-        return type(self).training_step is not Trainer.training_step
-
-    def _sum_log_offsets(self, step: TrainingStep, own_offset: float) -> float:
-        """Return the mean offset of an equal DDP step's processes."""
-        if not self._has_own_training_step:
-            return 0.0
-        _, processes = self._run.count_shares(step)
-        is_shared = self._run.workers.step_together and sum(step.plan.all_shares) > len(step)
-        offsets = self._run.workers.gather(own_offset) if is_shared else [own_offset]
-        offset = sum(offsets) / processes
-        return offset if math.isfinite(offset) else 0.0
+        return logged_loss.gather_offset(step, run.workers)
 
     def _update_max_steps(self) -> None:
         """Predict the step count of a run whose length is in epochs, for the current workers."""

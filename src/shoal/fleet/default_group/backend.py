@@ -259,8 +259,8 @@ class ElasticDefaultGroup(dist.ProcessGroup):
             raise UsageError(
                 f"{find_caller()}: the gather has room for {len(slots)} worker(s), but {len(parts)} take "
                 "part. Call torch.distributed.get_world_size() and get_rank() at each use instead of "
-                "storing them, also for a factor on the loss. To leave the code as it is, fix the size "
-                f"with --workers {len(slots)}:{len(slots)}."
+                "storing them, also for a factor on the loss. If the number of workers has changed, "
+                f"--workers {len(slots)}:{len(slots)} prevents that without an edit."
             )
         if len(slots) > len(parts):  # A worker was lost since the caller read the size.
             warn_about_missing("a gather", len(parts), len(slots))
