@@ -77,6 +77,26 @@ def test_a_collective_waits_for_a_missing_peer_until_an_abort_spoils_it(pool):
     assert tensors[0].min() > 1e20
 
 
+def test_a_collective_after_a_spoiled_one_waits_for_the_peer_that_aborted(pool):
+    store = dist.HashStore()
+    backends = list(pool.map(connect, [store] * 2, [0, 1], [0, 1]))
+    tensors = [torch.ones(3, device=f"cuda:{rank}") for rank in range(2)]
+    list(pool.map(lambda backend, tensor: backend.allreduce([tensor]).wait(), backends, tensors))
+    backends[1].allreduce([tensors[1]])
+    synchronizing = pool.submit(torch.cuda.synchronize, 1)
+    assert is_blocked(synchronizing)
+    aborting = pool.submit(backends[1].abort)
+    synchronizing.result()
+
+    backends[0].allreduce([tensors[0]]).wait()
+    assert tensors[0].min() > 1e20
+    work = backends[0].allreduce([torch.ones(5, device="cuda:0")])
+    synchronizing = pool.submit(torch.cuda.synchronize, 0)
+    assert is_blocked(synchronizing) and not work.is_completed()
+    backends[0].abort()
+    futures.wait([synchronizing, aborting])
+
+
 def test_a_copy_to_pinned_memory_arrives_only_with_a_wait():
     source = torch.arange(4.0, device="cuda")
     target = torch.zeros(4, pin_memory=True)

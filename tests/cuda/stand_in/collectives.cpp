@@ -86,6 +86,7 @@ struct Kernel {
   ncclComm* comm;
   long number;
   std::string call;
+  mutable long meetings = 0;
 
   bool has_any_aborted() const {
     auto has_aborted = [&](RankState& one) { return one.aborted_collectives >= number; };
@@ -95,10 +96,12 @@ struct Kernel {
   // Returns false if a rank aborts this collective first.
   bool meet() const {
     if (has_any_aborted()) return false;
-    long meeting = ++comm->own().kernel_meetings;
+    // Ranks leave an aborted collective after different numbers of meetings, so each collective counts its own.
+    long meeting = (number << 32) + ++meetings;
+    comm->own().last_kernel_meeting = meeting;
     comm->notify_peers();
     auto have_all_arrived = [&] {
-      auto has_arrived = [&](RankState& one) { return one.kernel_meetings >= meeting; };
+      auto has_arrived = [&](RankState& one) { return one.last_kernel_meeting >= meeting; };
       return std::all_of(&comm->peer(0), &comm->peer(0) + comm->size, has_arrived);
     };
     return comm->wait_until([&] { return have_all_arrived() || has_any_aborted(); }) && have_all_arrived();
