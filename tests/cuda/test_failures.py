@@ -30,8 +30,11 @@ def test_a_second_worker_on_one_gpu_is_refused_with_that_cause(tmp_path):
     edits = [*DDP.edits, ('int(os.environ["LOCAL_RANK"])', "0")]
     edits.append(("shoal.init(model, optimizer)", "shoal.init(model, optimizer, device=device)"))
     job = Job(tmp_path, "ddp", edits)
+    job.hold(1)
     with job.launch(2, ARGUMENTS):
-        pass
+        # The whole run can take less time than the exit of the refused worker.
+        job.step_until(lambda: "w1 is not replaced" in job.output, "the exit of w1")
+        job.hold(NEVER)
     assert "w1 is not replaced: w0 already uses cuda:0, and NCCL cannot share a GPU" in job.output
 
 
