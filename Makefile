@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install demo demo-leader study bench docs lint clean mutation coverage ci nightly release-check
 .PHONY: test test-slow test-install test-frameworks test-frameworks-core test-tools test-oldest test-versions
-.PHONY: test-newest-python test-gpu test-slurm test-kubernetes
+.PHONY: test-demo test-newest-python test-gpu test-slurm test-kubernetes
 
 install: $(STAMP)
 
@@ -57,7 +57,7 @@ test-frameworks: install $(VENV)/trl/site-packages $(VENV)/deepspeed/site-packag
 
 CORE_CELLS := ddp-unedited-kill_all ddp-ported-shrink trl_sft-ported-kill lightning_fit-unedited-signal
 test-frameworks-core: install $(VENV)/trl/site-packages $(VENV)/omegaconf/site-packages
-	$(BIN)/python -m pytest $(CORE_CELLS:%='tests/frameworks/test_scenarios.py::test_cell[%]')
+	$(BIN)/python -m pytest --suite frameworks $(CORE_CELLS:%='tests/frameworks/test_scenarios.py::test_cell[%]')
 	PYTHONPATH=$(VENV)/trl/site-packages:$(VENV)/omegaconf/site-packages$${PYTHONPATH:+:$$PYTHONPATH} \
 		$(BIN)/python -m pytest tests/_support/test_private_names.py -k "trl or omegaconf"
 
@@ -164,12 +164,21 @@ test-schemas: install
 
 # .ci/run calls this.
 ci:
-	$(MAKE) test
-	$(MAKE) --jobs=2 --output-sync=target test-frameworks-core test-install lint
-	$(MAKE) demo
+	rm -rf build/cpu-seconds
+	$(MAKE) timed-install
+	$(MAKE) timed-test
+	$(MAKE) --jobs=2 --output-sync=target timed-test-frameworks-core timed-test-install timed-lint
+	$(MAKE) timed-test-demo
+	$(MAKE) timed-test-cuda-core
+	$(MAKE) timed-test-slow
+
+# `make timed-lint` runs `make lint` and notes its CPU time. A dry run notes nothing.
+IS_DRY_RUN := $(findstring n,$(firstword -$(MAKEFLAGS)))
+timed-%:
+	$(if $(IS_DRY_RUN),,$(PYTHON) -m tests.budget.counter $*) $(MAKE) $*
+
+test-demo: demo
 	$(BIN)/python tests/examples/check_demo.py
-	$(MAKE) test-cuda-core
-	$(MAKE) test-slow
 
 # Each part takes under an hour on two cores. PARTS names those to run, by default all.
 LONG_PARTS := long-launcher long-checks long-recipes long-adapters long-studies long-training

@@ -25,6 +25,7 @@ from shoal.fleet.default_group import registration
 from shoal.fleet.script.stack import ScriptStack
 from shoal.testing import processes
 from tests import cases, nightly, selection
+from tests.budget import plugin as budget
 from tests.startup import sitecustomize
 
 os.environ["PYTHONPATH"] = os.pathsep.join(
@@ -62,6 +63,7 @@ def pytest_addoption(pluginmanager):
     pluginmanager.register(cases)
     pluginmanager.register(selection)
     pluginmanager.register(nightly)
+    pluginmanager.register(budget)
 
 
 def pytest_configure(config):

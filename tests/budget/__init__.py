@@ -1,0 +1,1 @@
+"""CI's CPU time: how it is measured, what the repository has recorded, and the budget for it."""
