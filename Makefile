@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install demo demo-leader study bench docs lint clean mutation coverage ci nightly release-check
 .PHONY: test test-slow test-install test-frameworks test-frameworks-core test-tools test-oldest test-versions
-.PHONY: test-demo test-newest-python test-gpu test-slurm test-kubernetes
+.PHONY: test-newest-python test-gpu test-slurm test-kubernetes
 
 install: $(STAMP)
 
@@ -168,7 +168,8 @@ ci:
 	$(MAKE) timed-install
 	$(MAKE) timed-test
 	$(MAKE) --jobs=2 --output-sync=target timed-test-frameworks-core timed-test-install timed-lint
-	$(MAKE) timed-test-demo
+	$(MAKE) timed-demo
+	$(BIN)/python tests/examples/check_demo.py
 	$(MAKE) timed-test-cuda-core
 	$(MAKE) timed-test-slow
 
@@ -176,9 +177,6 @@ ci:
 IS_DRY_RUN := $(findstring n,$(firstword -$(MAKEFLAGS)))
 timed-%:
 	$(if $(IS_DRY_RUN),,$(PYTHON) -m tests.budget.counter $*) $(MAKE) $*
-
-test-demo: demo
-	$(BIN)/python tests/examples/check_demo.py
 
 # Each part takes under an hour on two cores. PARTS names those to run, by default all.
 LONG_PARTS := long-launcher long-checks long-recipes long-adapters long-studies long-training

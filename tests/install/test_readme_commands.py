@@ -39,7 +39,7 @@ def test_commands_run_as_printed(page, wheel_venv, tmp_path):
     for line in "".join(find_blocks(page, "sh")).splitlines():
         if line.startswith("make "):  # These take minutes, and CI runs them anyway.
             recipe = (ROOT / "Makefile").read_text().partition("\nci:\n")[2].partition("\n\n")[0]
-            assert f"\t$(MAKE) {line.split()[1]}" in recipe.splitlines()
+            assert f"\t$(MAKE) timed-{line.split()[1]}" in recipe.splitlines()
         else:
             lines.append(line)
         for text, condition in AWAITED.items():
