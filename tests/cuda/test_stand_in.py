@@ -119,6 +119,24 @@ def test_operands_must_share_a_device():
     assert [target.item() for target in targets] == [1, 1]
 
 
+@pytest.mark.parametrize(
+    "compute",
+    [
+        lambda x: x & 15,
+        lambda x: x[0] & 15,
+        lambda x: 15 ^ x,
+        lambda x: (x >> 4) | 1,
+        lambda x: x.clone().bitwise_and_(15),
+        lambda x: torch.bitwise_left_shift(1, x % 8),
+        lambda x: torch.remainder(1000.5, x),
+        lambda x: torch.xlogy(x, 3),
+    ],
+)
+def test_an_operator_takes_a_number_in_place_of_a_tensor(compute):
+    packed = torch.tensor([0x12, 0xF7], dtype=torch.uint8)
+    torch.testing.assert_close(compute(packed.cuda()).cpu(), compute(packed), rtol=0, atol=0)
+
+
 PROCESS = """
 import ctypes, os, pytest, torch
 

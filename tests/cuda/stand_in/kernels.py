@@ -9,6 +9,7 @@ import functools
 import sys
 import threading
 import warnings
+from numbers import Number
 
 import torch
 
@@ -57,6 +58,15 @@ def begin_kernel(device):
     stream = torch._C._cuda_getCurrentRawStream(device.index)
     if error := _begin_kernel(stream, device.index):
         raise torch.AcceleratorError(f"CUDA error: {torch.cuda.CudaError(error)}")
+
+
+@functools.cache
+def list_tensor_positions(operator):
+    return [
+        index
+        for index, argument in enumerate(operator._schema.arguments)
+        if isinstance(argument.type, torch.TensorType) and not argument.kwarg_only
+    ]
 
 
 class Launch:
@@ -117,7 +127,7 @@ class Launch:
             torch.cuda.current_stream(device).synchronize()
         begin_kernel(device)
 
-        operator = functools.partial(HOST_KERNELS.get(self.name, self.operator), *host_args)
+        operator = functools.partial(self.find_host_kernel(args), *host_args)
         if torch.Tag.nondeterministic_seeded in self.operator.tags:
             generator = generator or torch.cuda.default_generators[device.index]
             result = run_seeded(functools.partial(operator, **host_kwargs), generator)
@@ -127,6 +137,15 @@ class Launch:
             if view.shape != tensor.shape:  # The kernel has resized an empty `out` argument.
                 view_on_host(tensor.resize_(view.shape)).copy_(view)
         return self.to_device(result, device)
+
+    def find_host_kernel(self, args):
+        if self.name in HOST_KERNELS:
+            return HOST_KERNELS[self.name]
+        # `tensor & 15` arrives with a number where the schema has a tensor. Another overload takes that.
+        has_number = any(isinstance(args[i], Number) for i in list_tensor_positions(self.operator))
+        if has_number and not torch._C._should_allow_numbers_as_tensors(self.name):
+            return self.operator.overloadpacket
+        return self.operator
 
     def waits_for_result(self, args):
         """Whether the real operator reads a value or a size from the device."""
