@@ -50,6 +50,7 @@ from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
+from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.batch_policy import (
     Constant,
     Growing,
@@ -155,7 +156,7 @@ def keeping_weights(model: nn.Module) -> Iterator[None]:
     weights = copy_to_host(model.state_dict())
     yield
     if not states_equal(weights, model.state_dict()):
-        model.load_state_dict(weights)
+        load_model_state(model, weights)
 
 
 def count_batches(loader: Any) -> float:

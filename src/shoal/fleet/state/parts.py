@@ -22,6 +22,7 @@ from shoal.errors import UsageError
 from shoal.fleet.state import side_effects
 from shoal.fleet.state.codec import ValueCodec, remove_mark
 from shoal.fleet.state.released_values import upgrade
+from shoal.fleet.state.weights import load_module_state
 from shoal.fleet.state.wrapper_names import match_wrappers
 
 
@@ -124,7 +125,10 @@ class Part:
             if isinstance(obj, nn.Module):
                 state = match_wrappers(state, save())
             with side_effects.loading():
-                obj.load_state_dict(state)
+                if isinstance(obj, nn.Module):
+                    load_module_state(obj, state)
+                else:
+                    obj.load_state_dict(state)
 
         return cls(name, save=save, load=load, **(defaults | options))
 
