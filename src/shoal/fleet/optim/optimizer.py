@@ -22,6 +22,7 @@ from shoal._support.trees import list_tensors
 from shoal._support.warning_log import ignoring_warnings
 from shoal.errors import UsageError
 from shoal.fleet.optim.combined import list_wrapped, split
+from shoal.fleet.optim.paged import keeping_pages
 from shoal.fleet.optim.rates import LearningRates, write_rate
 from shoal.fleet.state import side_effects
 from shoal.fleet.state.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
@@ -317,6 +318,7 @@ class ManagedOptimizer:
             if keep_dtypes:  # torch 2.16 warns of the casts that are undone here.
                 stack.enter_context(ignoring_warnings("Optimizer.load_state_dict currently casts"))
             for layer in self._layers:
+                stack.enter_context(keeping_pages(layer, OPTIMIZER_HOOKS))
                 stack.enter_context(_loading(layer, keep_dtypes=keep_dtypes))
             optimizer.load_state_dict(state.get(_OWN_LAYOUT, state))
         self._load_layer_states(saved.get(_LAYER_STATES, {}))

@@ -1,7 +1,8 @@
 """Recognize a library's own settings, such as the function with which transformers checkpoints a layer.
 
 A library sets these again in every process, and a script has no way to register them. Numbers, flags, tensors
-and generators can be what training has learned, so they count as state wherever they are.
+and generators can be what training has learned, so they count as state wherever they are. The exception is
+bitsandbytes, whose layers fill their attributes from their weights in every process's first forward pass.
 """
 
 from __future__ import annotations
@@ -29,11 +30,13 @@ def is_library_setting(change: Change, stack: ScriptStack) -> bool:
         fields = record.parent.fields.items()
         field = next((name for name, first in fields if first is record), None)
         record, value = record.parent, record.get()
-    if field is None or field[0] != "attribute" or not str(field[1]).startswith("_"):
+    if field is None or field[0] != "attribute":
         return False
-    bases = objects.list_bases(type(record.get()))
-    return _is_setting(value) and any(
-        not stack.defines(base) and field[1] in _list_used_names(base) for base in bases
+    is_private_setting = str(field[1]).startswith("_") and _is_setting(value)
+    return any(
+        not stack.defines(base) and field[1] in _list_used_names(base)
+        for base in objects.list_bases(type(record.get()))
+        if is_private_setting or str(base.__module__).startswith("bitsandbytes.")
     )
 
 
