@@ -56,10 +56,12 @@ test-frameworks: install $(VENV)/trl/site-packages $(VENV)/deepspeed/site-packag
 	$(PYTEST) --dist worksteal --suite frameworks tests/frameworks -k "$(CELLS)"
 
 CORE_CELLS := ddp-unedited-kill_all ddp-ported-shrink trl_sft-ported-kill lightning_fit-unedited-signal
-test-frameworks-core: install $(VENV)/trl/site-packages $(VENV)/omegaconf/site-packages
+EXTRA_LIBRARIES := trl omegaconf bitsandbytes
+test-frameworks-core: install $(EXTRA_LIBRARIES:%=$(VENV)/%/site-packages)
 	$(BIN)/python -m pytest --suite frameworks $(CORE_CELLS:%='tests/frameworks/test_scenarios.py::test_cell[%]')
-	PYTHONPATH=$(VENV)/trl/site-packages:$(VENV)/omegaconf/site-packages$${PYTHONPATH:+:$$PYTHONPATH} \
-		$(BIN)/python -m pytest tests/_support/test_private_names.py -k "trl or omegaconf"
+	PYTHONPATH=$$(printf '%s:' $(EXTRA_LIBRARIES:%=$(VENV)/%/site-packages))$${PYTHONPATH:-.} \
+		$(BIN)/python -m pytest tests/_support/test_private_names.py tests/fleet/state/test_bitsandbytes.py \
+		-k "trl or omegaconf or bitsandbytes"
 
 # Each tool pins its own libraries. pip has the CPU build of the torch that Axolotl needs.
 $(VENV)/tool-%/.installed: tests/tools/requirements-%.txt pyproject.toml | $(STAMP)

@@ -32,3 +32,26 @@ def measure(function):
     with _Tracking():
         function()
     return _marks.copy()
+
+
+class _Copying(TorchDispatchMode):
+    def __init__(self, watched):
+        super().__init__()
+        self.address = watched.data_ptr()
+        self.copies = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        name = function.overloadpacket.__name__
+        if name in ("clone", "_to_copy", "copy_"):
+            source, result = args[name == "copy_"], function(*args, **(kwargs or {}))
+            is_whole = source.nbytes == source.untyped_storage().nbytes()
+            self.copies += is_whole and source.data_ptr() == self.address != result.data_ptr()
+            return result
+        return function(*args, **(kwargs or {}))
+
+
+def count_copies(function, tensor):
+    """Return how often ``function`` copies all of ``tensor`` in this thread."""
+    with _Copying(tensor) as mode:
+        function()
+    return mode.copies

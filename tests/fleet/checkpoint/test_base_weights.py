@@ -6,6 +6,7 @@ from torch import nn
 
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.base_weights import BaseWeights, fill_base_weights
+from shoal.fleet.checkpoint.frozen_watch import FrozenWatch
 
 
 def build(seed=0):
@@ -19,9 +20,13 @@ def declare(model):
     return base
 
 
-def save(model, base, *, for_checkpoint=True):
-    tree = {"model": model.state_dict(), "frozen": ["0.weight"]}
-    return base.omit(tree, for_checkpoint=for_checkpoint)
+def omit(model, base):
+    return base.omit({"model": model.state_dict(), "frozen": ["0.weight"]})
+
+
+def save(model, base):
+    with base.storing():
+        return omit(model, base)
 
 
 def test_only_large_frozen_weights_are_omitted_and_the_reader_supplies_them():
@@ -60,9 +65,9 @@ def test_weights_are_found_by_their_name_also_inside_a_wrapper():
 def test_a_receiver_with_other_weights_gets_them_and_so_do_later_checkpoints(seed, is_omitted):
     model = build()
     base = declare(model)
-    assert "0.weight" in save(model, base, for_checkpoint=False)["model"]
+    assert "0.weight" in omit(model, base)["model"]
     with base.sending_to([base.identity, declare(build(seed)).identity]):
-        sent = save(model, base, for_checkpoint=False)
+        sent = omit(model, base)
     for tree in sent, save(model, base):
         assert ("0.weight" not in tree["model"]) == is_omitted
 
@@ -72,3 +77,72 @@ def test_the_stored_digest_does_not_change():
     model[0].weight.data = torch.arange(128.0 * 128).view(128, 128)
     digest = "4cc9cd0d9e53cc8c675daa1c11dd86812986246ddde33fe4b99ef6d31d3361a6"
     assert save(model, declare(model))["base_weights"] == {"0.weight": digest}
+
+
+def test_an_undeclared_base_is_stored_but_not_sent_to_a_joiner_that_has_it():
+    model = build()
+    base, joiner = BaseWeights(model), BaseWeights(build())
+    base.watch()
+    joiner.watch()
+    assert "0.weight" in save(model, base)["model"]
+    with base.sending_to([joiner.identity]):
+        assert "0.weight" not in omit(model, base)["model"]
+
+
+def test_members_get_frozen_weights_that_are_no_base():
+    """A moving average is as large as the trained weights, and may begin to change at any step."""
+    model = build()
+    base = declare(model)
+    with base.sending_to_members(1):
+        assert "0.weight" in omit(model, base)["model"]
+
+
+def write_in_place(weight):
+    with torch.no_grad():
+        weight[5, 5] += 1
+
+
+@pytest.mark.parametrize(
+    ("write", "found_at"),
+    [
+        (write_in_place, 10),
+        (lambda weight: weight.data.mul_(0.999), 10),
+        (lambda weight: setattr(weight, "data", weight.data + 1), 10),
+        (lambda weight: weight.data[5, 5].add_(1), 16),
+    ],
+    ids=["in place", "an average through data", "replaced", "one element through data"],
+)
+def test_a_check_in_every_step_finds_a_write(write, found_at):
+    model = build()[:1]
+    base = declare(model)
+    constant = []
+    for step in range(1, 20):
+        if step == 10:
+            write(model[0].weight)
+        if base.list_constant(model.state_dict(), step):
+            constant.append(step)
+    assert constant == list(range(1, found_at))
+
+
+def test_a_check_after_a_pause_reads_all_values():
+    model = build()[:1]
+    base = declare(model)
+    assert base.list_constant(model.state_dict(), 5) == ["0.weight"]
+    model[0].weight.data[5, 5] += 1
+    assert base.list_constant(model.state_dict(), 7) == []
+
+
+def test_a_buffer_that_may_be_random_is_stored_until_another_worker_has_loaded_the_same():
+    def declare_buffers():
+        model = nn.Module()
+        model.register_buffer("codes", torch.ones(256, 256, dtype=torch.uint8))
+        model.register_buffer("features", torch.ones(128, 128))
+        base = BaseWeights(model, lambda: {b: FrozenWatch(b) for b in model.buffers()})
+        base.declare()
+        return model, base
+
+    first, second = declare_buffers(), declare_buffers()
+    assert list(save(*first)["model"]) == ["features"]
+    with first[1].sending_to([second[1].identity]):
+        second[1].note_omitted(omit(*first))
+    assert save(*first)["model"] == save(*second)["model"] == {}

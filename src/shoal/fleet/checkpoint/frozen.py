@@ -1,4 +1,4 @@
-"""Store large frozen parameters once per run.
+"""Store large frozen weights once per run.
 
 Each one is a file of raw bytes in native order, ``frozen-SHA256``, which checkpoints share through
 hard links. Every checkpoint directory is therefore complete, and can be copied or deleted alone.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import functools
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,10 +22,11 @@ from torch import Tensor, nn
 
 from shoal._support.dtensors import is_packed, is_sharded, local_part, pack
 from shoal._support.progress import note_progress
-from shoal._support.tensors import byte_view
+from shoal._support.tensors import byte_view, is_dense
 from shoal._support.trees import read_bytes, tensor_sha256
 from shoal.distributed.transfer.serialization import copy_tensor_to_host, copy_to_host
 from shoal.fleet.state.staging import Staging, stage
+from shoal.fleet.state.weights import list_added_entries
 
 MIN_BYTES = 2**16
 """Smaller parameters are not worth a file each."""
@@ -33,20 +34,34 @@ PREFIX = "frozen-"
 _ROW_WORDS = 4093  # a prime, so that the rows do not line up with the tensor's own
 
 
-def list_frozen(model: nn.Module, registered_as: str = "") -> list[str]:
-    """Name the parameters to store separately: by state key, or ``NAME..KEY`` in a registered module."""
+def list_frozen(
+    model: nn.Module, registered_as: str = "", *, buffers: Container[Tensor] = ()
+) -> list[str]:
+    """Name the large frozen tensors: by state key, or ``NAME..KEY`` in a registered module.
+
+    They are the frozen parameters, the given ``buffers``, and what a quantized layer adds to the state
+    beside its frozen weight, such as scales.
+    """
+    state = model.state_dict(keep_vars=True)
+    large = {name: value for name, value in state.items() if is_large(local_part(value))}
+    parameters = {
+        name
+        for name, value in large.items()
+        if isinstance(value, nn.Parameter) and not value.requires_grad
+    }
+    owners = parameters | {name.rpartition(".")[0] for name in parameters}
+    scales = {
+        name for name in list_added_entries(model, state) if name.rpartition(".")[0] in owners
+    }
     return [
         f"{registered_as}..{name}" if registered_as else name
-        for name, value in model.state_dict(keep_vars=True).items()
-        if _is_plain_parameter(value) and not value.requires_grad
-        if value.layout == torch.strided and local_part(value).nbytes >= MIN_BYTES
+        for name, value in large.items()
+        if name in parameters or name in scales or value in buffers
     ]
 
 
-def _is_plain_parameter(value: object) -> bool:
-    if is_sharded(value):
-        return isinstance(value, nn.Parameter) and type(local_part(value)) is Tensor
-    return type(value) is nn.Parameter
+def is_large(value: Any) -> bool:
+    return is_dense(value) and value.nbytes >= MIN_BYTES
 
 
 def read_frozen(tree: Mapping[str, Any]) -> dict[str, Any]:

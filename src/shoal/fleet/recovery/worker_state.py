@@ -99,7 +99,7 @@ class WorkerState:
         announced_kind: The kind of collective being announced, or ``""``.
         before_step: The snapshot that an idle worker took before the last step, until its catch-up has
             ended. A worker that is healed from it gets this too.
-        base: The frozen weights that every start of the script loads, if an adapter declares any.
+        base: The frozen weights that a state leaves out if its reader has them.
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
         explains_rates: Whether it is expected that the script's rates differ from the run's.
@@ -142,7 +142,7 @@ class WorkerState:
             executor.model, executor.reducer.parameters, executor.buffers.reshaped
         )
         executor.managed_optimizer.names = name_parameters(self._model.module)
-        self.base = BaseWeights(self._model.module)
+        self.base = BaseWeights(self._model.module, executor.buffers.list_frozen)
         # Where replicas differ, shows the output model in the user's module after training.
         self.overlay = WeightOverlay(self._model.module)
         self.is_training = False
@@ -268,6 +268,7 @@ class WorkerState:
 
     def position(self) -> Position:
         """Return how far this state has advanced, for choosing a worker to heal from."""
+        self._watch_base()
         offer = -1
         if self.progress.commits < 0 and self._checkpoints is not None:
             offer = self._checkpoints.newest_step()
@@ -279,6 +280,10 @@ class WorkerState:
         if self.progress.commits < 0:
             return replace(position, seed=torch.initial_seed())
         return replace(position, epoch=self.progress.completed_epochs)
+
+    def _watch_base(self) -> None:
+        if self.executor.sharded is None:  # FSDP replaces a shard's tensors as it gathers them.
+            self.base.watch()
 
     def mark(self) -> tuple[int, int]:
         """Return the committed steps and samples."""
@@ -313,13 +318,13 @@ class WorkerState:
         parameters = self.executor.reducer.parameters
         moments = list(getattr(self.executor.optimizer, "state", {}).values())
         trained = list_tensors([moments, [p for p in parameters if p.requires_grad]])
-        base = self.base.list_parameters()
+        base = self.base.list_unstored()
         return trained, list_tensors([p for p in parameters if not (p.requires_grad or p in base)])
 
     def reserve_staging(self) -> bool:
         """Start to allocate memory for the next checkpoint's snapshot, and return whether it is ready."""
         if (staging := self._staging) is None:
-            frozen = set(list_frozen(self._model.module))
+            frozen = set(self._list_frozen())
             state = self._model.module.state_dict()
             model = [value for key, value in state.items() if key not in frozen]
             optimizer = self.executor.managed_optimizer.state_dict()
@@ -330,7 +335,7 @@ class WorkerState:
 
     def _list_frozen(self) -> list[str]:
         plain = torch.nn.Module.state_dict  # Another one may have other keys.
-        names = list_frozen(self._model.module)
+        names = list_frozen(self._model.module, buffers=self.executor.buffers.list_frozen())
         for part in self.parts.list_shared(Origin.SCRIPT):
             if isinstance(part.source, torch.nn.Module) and type(part.source).state_dict is plain:
                 names += list_frozen(part.source, part.name)
@@ -361,6 +366,11 @@ class WorkerState:
         with self.base.sending_to(position.base for position in receivers):
             return self.snapshot()
 
+    def snapshot_for_members(self) -> dict[str, Tree]:
+        """Copy the state for workers that have joined already, without the base that they all have."""
+        with self.base.sending_to_members(self.progress.step):
+            return self.snapshot()
+
     def view_checkpoint(self) -> dict[str, Tree]:
         """Return the state for a checkpoint that training waits for. Large tensors are not copied."""
         self.release_staging()
@@ -388,6 +398,7 @@ class WorkerState:
             "evaluation": self.evaluation.state_dict(),
             **model,
             "frozen": self._list_frozen(),
+            "copied_buffers": self.executor.buffers.list_copied(),
             "begun_epoch": self.begun_epoch,
             **self.executor.managed_optimizer.save(),
             **self.executor.save(),
@@ -403,7 +414,7 @@ class WorkerState:
             }
         if self.announced_kind and self.before_step is not None:
             tree["before_step"] = self.before_step
-        return self.base.omit(tree, for_checkpoint=for_checkpoint)
+        return self.base.omit(tree)
 
     def restore(self, tree: dict[str, Tree]) -> None:
         """Load a peer's snapshot.
@@ -454,10 +465,17 @@ class WorkerState:
             )
 
     def save_model_and_moments(self) -> dict[str, Any]:
-        """Return what the script can change in the model and the optimizer's state, without a copy."""
+        """Return what the script can change in the model and the optimizer's state, without a copy.
+
+        A frozen base is only named.
+        """
         self.executor.reshard()
+        state = self._model.save_weights()
+        base = set(self.base.list_constant(state["model"], self.progress.step))
         return {
-            **self._model.save_weights(),
+            **state,
+            "model": {name: value for name, value in state["model"].items() if name not in base},
+            "base": sorted(base),
             "optimizer": self.executor.managed_optimizer.state_dict(),
             "trainable": self._model.list_trainable() if self._model.has_trainable_of_run else None,
         }
@@ -466,7 +484,10 @@ class WorkerState:
         """Load a copy of :meth:`save_model_and_moments`. The groups' settings stay."""
         self.executor.reshard()
         state = dtensors.unpack(state)
-        self._model.undo(state)
+        if state["base"]:
+            self._warn_if_base_changed(state["base"])
+        with self.base.loading(state["model"]):
+            self._model.undo(state)
         managed = self.executor.managed_optimizer
         present = managed.state_dict()
         saved = state["optimizer"] | _select_groups(present)
@@ -474,6 +495,18 @@ class WorkerState:
             managed.load_state_dict(dtensors.unpack(unstage(saved)), [])
         if state["trainable"] is not None:
             self._model.set_trainable(state["trainable"])
+
+    def _warn_if_base_changed(self, names: list[str]) -> None:
+        unchanged = self.base.list_unchanged_in_step(
+            self._model.module.state_dict(), self.progress.step
+        )
+        if changed := sorted(set(names).difference(unchanged)):
+            logger.warning(
+                "The frozen weight %s changed for the first time in code that runs twice at step %d. "
+                "That one change is not undone.",
+                changed[0],
+                self.progress.step,
+            )
 
     def load_changed_parts(self, states: Mapping[str, Any]) -> None:
         """Load some parts into a worker that is training, and leave those alone that are equal."""
@@ -531,6 +564,7 @@ class WorkerState:
         early = self._early_state
         self._early_state = None
         self.is_training = True
+        self._watch_base()
         for callback in self.on_training_begin:
             callback()
         self.attributes.watch_model(self._model.module)
@@ -571,7 +605,11 @@ class WorkerState:
         self._batching, self._peers_batching = own, None
 
     def _load(self, tree: dict[str, Tree], *, from_peer: bool) -> None:
-        state: Any = fill_base_weights(dtensors.unpack(tree), self._model.module)
+        is_member = from_peer and self.progress.commits >= 0
+        state: Any = fill_base_weights(
+            dtensors.unpack(tree), self._model.module, is_member=is_member
+        )
+        self.base.note_omitted(tree)
         state = self._match_wrappers(state)
         executor, progress = self.executor, self.progress
         self._check_run(state)
@@ -584,7 +622,8 @@ class WorkerState:
         is_initial = not state["progress"]["step"]
         # A new worker gets its rank's buffers later, if that rank has existed before.
         has_own_buffers = progress.commits >= 0 or is_initial
-        with self._keeping_own_buffers(has_own=has_own_buffers):
+        executor.buffers.start_copying(set(state.get("copied_buffers", ())))
+        with self._keeping_own_buffers(has_own=has_own_buffers), self.base.loading(state["model"]):
             self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
         known_groups = len(executor.base_lrs)
         has_resumed_itself = bool(executor.optimizer.state)

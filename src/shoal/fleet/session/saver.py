@@ -114,7 +114,7 @@ class StateSaver:
     def _add_rank_states(self, snapshot: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         kept = self._batches_end
         self._rank_state.collect_for_checkpoint(kept and kept.stamp)
-        with self.saving_checkpoint():
+        with self.saving_checkpoint(), self._worker_state.base.storing():
             state = snapshot()
         if kept is not None:
             extra: Any = state["extra"]

@@ -55,6 +55,8 @@ class BufferSync:
         self._micro_batches_done = 0
         if self.statistics.size:
             self.statistics.begin()
+        if len(plan.shares) > 1:  # Each virtual rank starts from a copy.
+            self.others.start_copying()
         if self.others.slots:
             self.others.begin()
 

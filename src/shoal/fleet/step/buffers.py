@@ -20,7 +20,7 @@ Deviates: a plain loop that accumulates gradients updates running statistics onc
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import compress
 from typing import Any
@@ -30,6 +30,13 @@ from torch import Tensor, nn
 
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import NormBase, copy_all, non_persistent_names, own_buffers
+from shoal.fleet.checkpoint.frozen import is_large
+from shoal.fleet.checkpoint.frozen_watch import (
+    REVIEW_EVERY_STEPS,
+    FrozenWatch,
+    is_base,
+    is_review_step,
+)
 from shoal.fleet.script.advice import advise
 from shoal.fleet.step.method_patches import MethodPatches
 from shoal.fleet.step.reducer import AllReduceCall
@@ -222,6 +229,10 @@ class RunningStatistics:
 class ModelBuffers:
     """Synchronizes a model's persistent buffers other than its running statistics.
 
+    It compares each buffer with a copy in every step, except for the *frozen* ones: the large buffers of a
+    model that keeps its base in them, as GPTQ and AWQ layers do. Such a buffer gets its copy once it is found
+    changed. That is in the same step, or after a write through ``.data`` in the next review step.
+
     Attributes:
         slots: The header slots that a step needs: one "changed" flag per buffer.
     """
@@ -230,84 +241,135 @@ class ModelBuffers:
         self._norm = norm
         self._locations: list[tuple[nn.Module, str]] = []
         self._names: list[str] = []
-        self._base: list[Tensor] = []
-        seen: set[Tensor] = set()
+        buffers: dict[Tensor, int] = {}
         for prefix, module in model.named_modules():
             for name, buffer in own_buffers(module).items():
                 if (
                     buffer is None
-                    or buffer in seen
+                    or buffer in buffers
                     or buffer.layout is not torch.strided
                     or name in non_persistent_names(module)
                     or (name in STATISTICS and module in norm.layers)
                 ):
                     continue
-                seen.add(buffer)
+                buffers[buffer] = len(buffers)
                 self._locations.append((module, name))
                 self._names.append(f"{prefix}.{name}".lstrip(".").removeprefix("_orig_mod."))
-                self._base.append(buffer.detach().clone())
-        self.slots = len(self._base)
+        self.slots = len(buffers)
+        large = list(filter(is_large, buffers))
+        self._frozen = {buffers[b]: FrozenWatch(b) for b in large} if is_base(large, model) else {}
+        # The values at the start of the step, by slot. A buffer that was frozen is added at the end.
+        self._base = {i: b.detach().clone() for b, i in buffers.items() if i not in self._frozen}
+        # The keys of `_base` on the header's device, once they are not simply all slots in order.
+        self._positions: Tensor | None = None
+        self._is_in_order = not self._frozen
         # Flags stay on the buffers' device, so that the host need not wait for them.
         self._edited: Tensor | None = None
+        # The flags of the buffers whose first change has not been broadcast yet.
+        self._first_changes: dict[int, int] = {}
+        # Those whose first change was in the open step, or was found late by a review.
+        self._changed_in_step: set[int] = set()
+        self._found_late: set[int] = set()
+        self._steps = 0
+        self._is_review_due = False
         self._first_rank: list[Tensor] = []
         self._reshaped: set[int] = set()
         self._has_warned = False
 
+    def list_frozen(self) -> dict[Tensor, FrozenWatch]:
+        pairs = ((self._read(i), watch) for i, watch in self._frozen.items())
+        return {buffer: watch for buffer, watch in pairs if buffer is not None}
+
+    def list_copied(self) -> list[str]:
+        """Name the buffers that are not frozen."""
+        return [self._names[i] for i in sorted(self._base)]
+
+    def start_copying(self, names: Container[str] | None = None) -> None:
+        """Treat these buffers, by default all, as ones that change."""
+        for i in list(self._frozen):
+            if names is None or self._names[i] in names:
+                self._unfreeze(i)
+
     def as_bytes(self) -> dict[str, Tensor]:
         """Return the raw bytes of each buffer, by name."""
-        pairs = zip(self._names, self._current(), strict=True)
+        pairs = zip(self._names, self._list_all(), strict=True)
         return {name + BYTES: byte_view(buffer) for name, buffer in pairs}
 
     def load_bytes(self, values: Mapping[str, Tensor]) -> None:
         """Invert :meth:`as_bytes`, ignoring unknown names."""
-        for name, buffer in zip(self._names, self._current(), strict=True):
+        for name, buffer in zip(self._names, self._list_all(), strict=True):
             if name + BYTES in values:
                 put_bytes(buffer, values[name + BYTES])
 
     def save_baseline(self) -> None:
         """Record that all workers have the current values."""
-        _copy_changed(self._base, self._current())
+        for i, watch in list(self._frozen.items()):
+            if (buffer := self._read_like(i, watch)) is None:
+                self._unfreeze(i)
+            elif not watch.is_unchanged(buffer, is_thorough=self._steps == 0):
+                self._frozen[i] = FrozenWatch(
+                    buffer
+                )  # The set-up or a peer has replaced its values.
+        _copy_changed(self._list_base(), self._current())
         self._edited = None
+        self._first_changes.clear()
 
     def begin(self) -> None:
         """Start a step, noting which buffers were edited since the last one."""
-        current = self._current()
-        edited = _find_changed(self._base, current)
-        self._edited = edited if self._edited is None else self._edited | edited
-        if edited.is_cuda:
-            copy_all(self._base, current)
+        self._find_first_changes(is_in_step=False)
+        self._changed_in_step.clear()
+        self._steps += 1
+        self._is_review_due = is_review_step(self._steps)
+        if not self._base:
             return
-        for base, buffer in compress(zip(self._base, current, strict=True), edited.tolist()):
-            base.copy_(buffer)
+        base, current = self._list_base(), self._current()
+        edited = _find_changed(base, current)
+        self._edited = edited if self._edited is None else self._edited.to(edited.device) | edited
+        if edited.is_cuda:
+            copy_all(base, current)
+            return
+        for saved, buffer in compress(zip(base, current, strict=True), edited.tolist()):
+            saved.copy_(buffer)
 
     def end_rank(self, *, first: bool, last: bool) -> None:
         """Reset the buffers between the ranks of a virtual world, and end with the first rank's."""
         if first:
             self._first_rank = [buffer.clone() for buffer in self._current()]
-        _copy_changed(self._current(), self._first_rank if last else self._base)
+        _copy_changed(self._current(), self._first_rank if last else self._list_base())
 
     def find_changed(self) -> list[bool]:
         """Return for each buffer whether it has changed since all workers last had the same value."""
-        changed = _find_changed(self._base, self._current())
-        return (changed if self._edited is None else changed | self._edited).tolist()
+        flags = torch.zeros(self.slots, device="cpu")
+        self.write(flags)
+        return flags.bool().tolist()
 
     def reshaped(self) -> list[str]:
         """Name the buffers whose shape or dtype has changed since ``shoal.init``."""
-        self._current()
+        self._list_all()
         return [self._names[i] for i in sorted(self._reshaped)]
 
     def write(self, slots: Tensor) -> None:
-        """Write this worker's flags into the header ``slots``."""
-        slots.copy_(_find_changed(self._base, self._current()))
-        if self._edited is not None:
-            slots.masked_fill_(self._edited.to(slots.device), _EDITED)
+        """Write this worker's flags into the zeroed header ``slots``."""
+        self._find_first_changes(is_in_step=True)
+        if self._base:
+            flags = slots if self._is_in_order else slots.new_empty(len(self._base))
+            flags.copy_(_find_changed(self._list_base(), self._current()))
+            if self._edited is not None:
+                flags.masked_fill_(self._edited.to(slots.device), _EDITED)
+            if not self._is_in_order:
+                if self._positions is None or self._positions.device != slots.device:
+                    self._positions = torch.tensor(list(self._base), device=slots.device)
+                slots[self._positions] = flags
+        for i, flag in self._first_changes.items():
+            slots[i] = flag
 
     def broadcast(
         self, changed: Sequence[float], all_reduce: AllReduceCall, *, is_source: bool
     ) -> None:
         """Adopt rank 0's values of the buffers whose summed header flag is set."""
         if indices := [i for i, count in enumerate(changed) if count]:
-            current = self._current()
+            self.start_copying({self._names[i] for i in indices})
+            current = dict(zip(self._base, self._current(), strict=True))
             started = {i: self._base[i].clone() for i in indices if changed[i] >= _EDITED}
             tensors = [*(current[i] for i in indices), *started.values()]
             broadcast_tensors(tensors, all_reduce, is_source=is_source)
@@ -316,43 +378,120 @@ class ModelBuffers:
                     self._has_warned or torch.equal(byte_view(value), byte_view(self._base[i]))
                 ):
                     self._has_warned = True
-                    logger.warning(
-                        "Buffer %s was edited between steps, and not equally on all workers. This "
-                        "worker computed one step with another value than rank 0, whereas DDP "
-                        "copies it before the forward pass.%s",
-                        self._names[i],
-                        advise("Make the same edit on every worker."),
-                    )
+                    self._warn_about_edit(i)
             for i in indices:
                 self._base[i].copy_(current[i])
             self._edited = None
+            self._first_changes.clear()
+
+    def _warn_about_edit(self, index: int) -> None:
+        if index in self._found_late:
+            logger.warning(
+                "Buffer %s was taken for a frozen weight, and has since been written through .data, "
+                "not equally on all workers. For up to %d steps this worker used another value than "
+                "rank 0, whereas DDP copies it before each forward pass.%s",
+                self._names[index],
+                REVIEW_EVERY_STEPS,
+                advise("Write to the buffer itself, under torch.no_grad()."),
+            )
+            return
+        logger.warning(
+            "Buffer %s was edited between steps, and not equally on all workers. This "
+            "worker computed one step with another value than rank 0, whereas DDP "
+            "copies it before the forward pass.%s",
+            self._names[index],
+            advise("Make the same edit on every worker."),
+        )
 
     def abort(self) -> None:
         """Restore the values that the step started with."""
-        _copy_changed(self._current(), self._base)
+        self._find_first_changes(is_in_step=True)
+        if self._changed_in_step:
+            logger.warning(
+                "Buffer %s was taken for a frozen weight, and changed for the first time in a step that "
+                "is now discarded. That one change is not undone.",
+                self._names[min(self._changed_in_step)],
+            )
+            self._changed_in_step.clear()
+        _copy_changed(self._current(), self._list_base())
 
     def copy_values(self) -> list[Tensor]:
         return [buffer.clone() for buffer in self._current()]
 
     def load_values(self, values: list[Tensor]) -> None:
-        _copy_changed(self._current(), values)
+        """Invert :meth:`copy_values`. A buffer that was frozen then is not among the ``values``."""
+        _copy_changed(self._current()[: len(values)], values)
 
     @contextmanager
     def preserved(self) -> Iterator[None]:
-        """Undo any change to the buffers, running statistics included, on exit."""
+        """Undo any change to the buffers that are not frozen, running statistics included, on exit."""
         statistics = [b for layer in self._norm.layers for b in layer.buffers(recurse=False)]
-        saved = [buffer.clone() for buffer in self._current() + statistics]
+        saved_statistics = [buffer.clone() for buffer in statistics]
+        saved = self.copy_values()
         try:
             yield
         finally:
-            _copy_changed(self._current() + statistics, saved)
+            self.load_values(saved)
+            _copy_changed(statistics, saved_statistics)
+
+    def _find_first_changes(self, *, is_in_step: bool) -> None:
+        """Unfreeze the buffers that have changed, and keep their flags for the next header."""
+        is_review, self._is_review_due = self._is_review_due, False
+        for i, watch in list(self._frozen.items()):
+            buffer = self._read(i)
+            # The first two steps each have a review, so they miss nothing.
+            is_late = watch.is_unwritten(buffer) and self._steps > 2
+            if watch.is_unchanged(buffer, is_thorough=is_review):
+                continue
+            self._unfreeze(i)
+            if self._read_like(i, watch) is None:
+                continue  # A reshaped buffer is not synchronized.
+            if is_late:
+                self._found_late.add(i)
+            elif is_in_step:
+                self._changed_in_step.add(i)
+            self._first_changes[i] = 1 if i in self._changed_in_step else _EDITED
+
+    def _unfreeze(self, index: int) -> None:
+        watch = self._frozen.pop(index)
+        if (buffer := self._read_like(index, watch)) is None:
+            self._base[index] = torch.zeros(watch.shape, dtype=watch.dtype, device=watch.device)
+        else:
+            self._base[index] = buffer.clone()
+        self._positions = None
+        if self._edited is not None:
+            self._edited = torch.cat([self._edited, self._edited.new_zeros(1)])
+
+    def _read(self, index: int) -> Tensor | None:
+        module, name = self._locations[index]
+        return own_buffers(module).get(name)
+
+    def _read_like(self, index: int, form: Tensor | FrozenWatch) -> Tensor | None:
+        """Return a live buffer, unless it no longer has that shape and dtype."""
+        buffer = self._read(index)
+        if buffer is None or buffer.shape != form.shape or buffer.dtype != form.dtype:
+            return None
+        return buffer.detach()
+
+    def _list_base(self) -> list[Tensor]:
+        return list(self._base.values())
+
+    def _list_all(self) -> list[Tensor]:
+        """As :meth:`_current`, with the frozen buffers, and in the order of the slots."""
+        buffers = {}
+        for i, watch in list(self._frozen.items()):
+            if (buffer := self._read_like(i, watch)) is None:
+                self._unfreeze(i)
+            else:
+                buffers[i] = buffer
+        buffers.update(zip(self._base, self._current(), strict=True))
+        return [buffers[i] for i in range(self.slots)]
 
     def _current(self) -> list[Tensor]:
-        """Return the live buffers, with the saved value for any that changed shape or dtype."""
+        """Return the live buffers that have a copy, or that copy for any that changed shape or dtype."""
         buffers = []
-        for i, ((module, name), base) in enumerate(zip(self._locations, self._base, strict=True)):
-            buffer = own_buffers(module).get(name)
-            if buffer is None or buffer.shape != base.shape or buffer.dtype != base.dtype:
+        for i, base in self._base.items():
+            if (buffer := self._read_like(i, base)) is None:
                 buffer = base
                 if i not in self._reshaped:
                     self._reshaped.add(i)
@@ -365,7 +504,7 @@ class ModelBuffers:
                             "cache."
                         ),
                     )
-            buffers.append(buffer.detach())
+            buffers.append(buffer)
         return buffers
 
 

@@ -198,6 +198,9 @@ class AuxiliaryStateView:
         self._optimizer = optimizer
         self._norm = norm
         self._buffers = buffers
+        if buffers is not None:
+            # A round needs the same buffers from all workers, which cannot know each other's frozen ones.
+            buffers.start_copying()
         self._slow: Mapping[str, Tensor] = {}
         self._expected: frozenset[str] = frozenset()
 
