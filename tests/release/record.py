@@ -1,6 +1,6 @@
-"""Record the fixtures. Run this with release 0.6.0 (commit c63c23a4) installed, never a later one:
+"""Record the fixtures. Run this with release 0.7.0 (commit 161bf3a4) installed, never a later one:
 
-    python -m tests.release.record [interface] [checkpoints] [stored_runs] [advice]
+    python -m tests.release.record [interface] [stored_runs]
 
 The archives hold files that the release wrote, and the JSON files the results it got from them.
 The fixtures of an earlier release come from this file as it was in the release after it.
@@ -20,12 +20,12 @@ import tempfile
 from pathlib import Path
 
 import shoal
+from shoal._support.bucket import Bucket
 from tests.release import scenarios, stored_runs
-from tests.release.comparison import list_keys
 from tests.release.interface import describe_commands, describe_signature
 from tests.release.scenarios import PROGRAMS
 
-RELEASE = "0.6.0"
+RELEASE = "0.7.0"
 FIXTURES = scenarios.FIXTURES / RELEASE
 CHECKOUT = Path(shoal.__file__).parents[2]
 
@@ -55,9 +55,10 @@ def save_archive(name, compression="gz"):
                 for root in roots:
                     text = text.replace(str(root), ".")
                 path.write_text(text)
-            assert path.is_dir() or not any(str(r).encode() in path.read_bytes() for r in roots), (
-                path
-            )
+            if path.is_file():
+                # A bucket names files by their content, which for Lightning has the scratch directory.
+                absent = roots[1:] if path.match("checkpoints/files/*") else roots
+                assert not any(str(root).encode() in path.read_bytes() for root in absent), path
             archive.add(path, recursive=False)
 
 
@@ -92,55 +93,43 @@ def record_interface():
     save_result("cli", describe_commands())
 
 
-def record_checkpoints():
-    results, logs = {}, {}
-    for mode in dict(scenarios.RESUMES_0_6):
-        with scratch_directory():
-            scenarios.launch(mode, 2, interrupt=True)
-            save_archive(f"run_{mode}")
-    for mode, workers in scenarios.RESUMES_0_6:
-        with scratch_directory(f"run_{mode}.tar.gz"):
-            if mode in ("allreduce", "groups"):
-                logs[mode] = scenarios.read_run_logs()
-            results[f"{mode}-{workers}"] = scenarios.resume_training(mode, workers)
-    save_result("resumed_runs", results)
-    save_result("run_logs", logs)
+def download_objects():
+    """Keep only what the bucket has, in ./bucket."""
+    shutil.rmtree("runs")
+    bucket = Bucket(stored_runs.URL)
+    for key in bucket.list():
+        Path("bucket", key).parent.mkdir(parents=True, exist_ok=True)
+        Path("bucket", key).write_bytes(bucket.read(key)[0])
 
 
 def record_stored_runs():
     results, histories = {}, {}
     for name, launch in stored_runs.RUNS[RELEASE].items():
-        with scratch_directory():
-            uninterrupted = launch.finish()
-        with scratch_directory():
+        with scratch_directory(), launch.serving():
             launch.run(interrupt=True)
             if launch.crashes:
                 launch.run(resume=True, crash=True)
+            if launch.is_in_bucket:
+                download_objects()
             Path("first_step").unlink()
             save_archive(f"stored_{name}", "xz")
+        with scratch_directory():
+            # Without an exact result, two resumes must at least agree.
+            if not launch.resumes_exactly:
+                stored_runs.unpack(RELEASE, name)
+            expected = launch.finish(resume=not launch.resumes_exactly)
         for changes in [{}, *(each for run, each in stored_runs.CHANGES[RELEASE] if run == name)]:
             with scratch_directory():
                 stored_runs.unpack(RELEASE, name)
                 result = stored_runs.resume(RELEASE, name, **changes)
             # A result that the release got wrong must not become the expected one.
-            stored_runs.assert_same_result(result, uninterrupted)
+            stored_runs.assert_same_result(result, expected)
             assert result["first_step"] == results.setdefault(name, result)["first_step"] > 1
         if name in stored_runs.HISTORIES[RELEASE]:
             with scratch_directory(f"stored_{name}.tar.xz"):
                 histories[name] = stored_runs.read_history()
     save_result("stored_runs", results)
     save_result("histories", histories)
-
-
-def record_advice():
-    with scratch_directory():
-        shutil.copy(PROGRAMS / "advised.py", ".")
-        advice = scenarios.advise_with_growing_batch()
-        save_archive("advice")
-    with scratch_directory("advice.tar.gz"):
-        commands = advice["command"], advice["growing"]["command"]
-        runs = {command: scenarios.train_as_printed(command) for command in commands}
-    save_result("advice", {"keys": list_keys(advice), "runs": runs})
 
 
 if __name__ == "__main__":

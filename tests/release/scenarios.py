@@ -153,11 +153,17 @@ def resume_with_state(kind, workers):
     return train_with_state(kind, f"--workers={workers}", "--resume")
 
 
-def resume_from_bucket(url):
-    """Upload the objects in ./bucket, and finish their run on a machine that has no other files."""
+def upload_objects(url):
+    """Fill a bucket with the files in ./bucket."""
     bucket = Bucket(url)
     for path in filter(Path.is_file, Path("bucket").rglob("*")):
         bucket.upload(path.relative_to("bucket").as_posix(), path.read_bytes())
+    return bucket
+
+
+def resume_from_bucket(url):
+    """Upload the objects in ./bucket, and finish their run on a machine that has no other files."""
+    bucket = upload_objects(url)
     status = run_cli("status", url)
     run_launcher(
         f"--run-dir={url}", "--resume", "--workers=2", frameworks.__file__, "default_group"

@@ -1,21 +1,33 @@
-"""The runs that 0.5.0 and 0.6.0 stopped midway, and the ways in which they are resumed.
+"""The runs that 0.5.0 and later releases stopped midway, and the ways in which they are resumed.
 
-Every resume of a run must give the same result, which is also that of an uninterrupted run.
+Every resume of a run must give the same result, which is also that of an uninterrupted run, except under
+`--sync`.
 """
 
+import contextlib
 import json
 import os
 import shlex
+import tempfile
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
 from shoal.report.run import load_run
+from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.release.comparison import assert_matches
-from tests.release.scenarios import FIXTURES, PROGRAMS, extract, run_cli, run_launcher
+from tests.release.scenarios import (
+    FIXTURES,
+    PROGRAMS,
+    extract,
+    run_cli,
+    run_launcher,
+    upload_objects,
+)
 
 GROWTH = "--global-batch=32 --batch-growth=0.2,0.6"
 RESTART = "--resume-args='--resume {checkpoint}' --resume-from=out/step_*.pt"
+URL = f"s3://{BUCKET}/stored"
 
 
 class Launch(NamedTuple):
@@ -23,6 +35,7 @@ class Launch(NamedTuple):
 
     ``extra_workers`` may join later. They may come too late to train, so their results are not read.
     A run that ``crashes`` is stored after a resume that has failed, so it has to go back.
+    ``first_options`` are left out of a resume, which has to find them in the run.
     """
 
     script: str
@@ -31,23 +44,45 @@ class Launch(NamedTuple):
     extra_workers: int = 0
     history_mb: float = 4
     crashes: bool = False
+    first_options: str = ""
+    is_in_bucket: bool = False
+    interrupted_exit_code: int = 75
+
+    @property
+    def resumes_exactly(self):
+        """Under a sync rule, all workers resume from one replica."""
+        return "--sync" not in self.first_options
+
+    @contextlib.contextmanager
+    def serving(self):
+        """Enclose the launches. A bucket starts with the files in ./bucket."""
+        if not self.is_in_bucket:
+            yield
+            return
+        with tempfile.TemporaryDirectory() as directory, serve_s3(Path(directory)):
+            upload_objects(URL)
+            yield
 
     def run(self, *, resume=False, interrupt=False, crash=False):
         program, *arguments = self.script.split()
         workers = f"--workers={self.workers}:{self.workers + self.extra_workers}"
-        options = [workers, *shlex.split(self.options), *["--resume"] * resume]
+        options = [workers, *shlex.split(self.options), *[f"--run-dir={URL}"] * self.is_in_bucket]
+        options += ["--resume"] if resume else shlex.split(self.first_options)
         script = [PROGRAMS / program, *arguments, *["--interrupt"] * interrupt]
         script += ["--crash"] * crash
         with mock.patch.dict(os.environ, SHOAL_HISTORY_MB=str(self.history_mb)):
-            run_launcher(*options, *script, exit_code=75 if interrupt else int(crash))
+            exit_code = self.interrupted_exit_code if interrupt else int(crash)
+            run_launcher(*options, *script, exit_code=exit_code)
 
     def finish(self, *, resume=False):
         """Train to the end, and return this launch's first step, the totals and the ranks' results."""
-        self.run(resume=resume)
+        with self.serving():
+            self.run(resume=resume)
+        (directory,) = Path().glob("runs/s3-*" if self.is_in_bucket else "run")
         paths = [Path(f"rank-{rank}.json") for rank in range(self.workers)]
         return {
             "first_step": int(Path("first_step").read_text()),
-            "totals": read_totals(),
+            "totals": read_totals(directory),
             "ranks": [json.loads(path.read_text()) for path in paths],
         }
 
@@ -114,11 +149,32 @@ CHANGES_0_6 = [
     ("scaled", {"options": ""}),
     ("placeholders", {"workers": 1, "options": RESTART}),
 ]
-RUNS = {"0.5.0": RUNS_0_5, "0.6.0": RUNS_0_6}
-CHANGES = {"0.5.0": CHANGES_0_5, "0.6.0": CHANGES_0_6}
+# With its default period, each rule has a round before the stop and one after it.
+EPOCHS_BY_RULE_0_7 = {
+    **dict.fromkeys(("allreduce", "downpour", "lookahead", "sgp", "powersgd", "independent"), 3),
+    "sparse_loco": 5,
+    **dict.fromkeys(
+        ("leader", "leader_gated", "local_sgd", "slowmo", "bmuf", "easgd", "eamsgd"), 13
+    ),
+    "diloco": 89,
+}
+RUNS_0_7 = {
+    "frozen_base": Launch("adapted.py transformers", first_options="--adapt=transformers"),
+    "bucket": Launch("adapted.py lightning", first_options="--adapt=lightning", is_in_bucket=True),
+    "split": Launch("ported.py 3", first_options="--batch-policy=split:8"),
+    "provisional": Launch("ported.py 3 --large", interrupted_exit_code=1),
+    **{
+        f"sync_{rule}": Launch(f"ported.py {epochs}", first_options=f"--sync={rule}")
+        for rule, epochs in EPOCHS_BY_RULE_0_7.items()
+    },
+}
+CHANGES_0_7 = [(name, {"workers": 1}) for name in ("frozen_base", "bucket", "split")]
+RUNS = {"0.5.0": RUNS_0_5, "0.6.0": RUNS_0_6, "0.7.0": RUNS_0_7}
+CHANGES = {"0.5.0": CHANGES_0_5, "0.6.0": CHANGES_0_6, "0.7.0": CHANGES_0_7}
 HISTORIES = {
     "0.5.0": ["growing", "sharded", "restart", "thinned"],
     "0.6.0": ["scaled", "placeholders"],
+    "0.7.0": ["frozen_base", "split", "sync_leader"],
 }
 
 
@@ -143,10 +199,10 @@ def resume(release, name, **changes):
     return RUNS[release][name]._replace(**changes).finish(resume=True)
 
 
-def read_totals():
+def read_totals(directory):
     """Return what the journals of all launches add up to, however they have been thinned."""
-    run = load_run(Path("run"))
-    journals = Path("run").glob("logged/*.jsonl")
+    run = load_run(directory)
+    journals = directory.glob("logged/*.jsonl")
     logged = [json.loads(line) for path in journals for line in path.read_text().splitlines()]
     saws = [row for row in logged if "saw" in row["values"]]
     return {
@@ -170,7 +226,7 @@ def read_history():
             for key in ("state", "mode", "step", "samples", "total_samples", "checkpoint_step")
         },
         "report_exists": Path(run_cli("report", "run")["report"]).is_file(),
-        "totals": read_totals(),
+        "totals": read_totals(Path("run")),
         "total_loss": run.steps.loss.sum().item(),
         "steps": {name: getattr(run.steps, name)[::stride].tolist() for name in columns},
         "evaluations": [[row["step"], row["scores"]] for row in run.evaluations[::stride]],

@@ -12,7 +12,7 @@ from shoal._released import MOVED, find_present_path
 from tests.release.interface import describe_commands, describe_signature
 from tests.release.scenarios import FIXTURES
 
-RELEASES = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"]
+RELEASES = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"]
 APIS = {release: json.loads((FIXTURES / release / "api.json").read_text()) for release in RELEASES}
 CORRECTED = {
     # The old default ignored the script's own seed. Stored runs keep their seed.

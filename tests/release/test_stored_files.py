@@ -1,6 +1,7 @@
 """Files written by a release give the results that the release got from them."""
 
 import json
+from itertools import product
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,6 +16,7 @@ from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.prerequisites import require
 from tests.release import scenarios
 from tests.release.comparison import assert_matches, list_keys
+from tests.release.formats import keep_in_ci
 from tests.release.programs import frameworks, train
 from tests.release.scenarios import FIXTURES
 
@@ -32,7 +34,6 @@ RESUMES = {
     "0.5.0": scenarios.RESUMES_0_5,
     "0.6.0": scenarios.RESUMES_0_6,
 }
-each_release = pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 # At each round of a stored run. Each group had trained 16, 32, ... when it got there.
 SAMPLES_OF_BOTH_GROUPS = {
     "0.5.0": [29.853212744, 61.671683705, 93.001538680, 128.820825595, 160.884858071],
@@ -50,13 +51,18 @@ def load_result(name, release="0.1.0"):
 
 @pytest.mark.parametrize(
     ("release", "mode", "workers"),
-    [
-        pytest.param(release, mode, workers, marks=[pytest.mark.processes] if workers else [])
-        for release, resumes in RESUMES.items()
-        for mode, workers in resumes
-    ],
+    keep_in_ci(
+        [(release, *resume) for release, resumes in RESUMES.items() for resume in resumes],
+        {
+            ("0.1.0", "allreduce", 0): "checkpoint state 2, and manifest 1",
+            ("0.1.0", "diloco", 0): "sync state 1",
+            ("0.2.0", "frozen", 0): "manifest 2",
+            ("0.3.0", "diloco", 0): "data checksum 2, and coverage",
+            ("0.4.0", "sparse_loco", 0): "SparseLoCo's state",
+        },
+        lambda release, mode, workers: [pytest.mark.processes] if workers else [],
+    ),
 )
-@pytest.mark.fast_cases(6)
 def test_checkpoint_resumes(release, mode, workers):
     unpack(f"run_{mode}", release)
     expected = load_result("resumed_runs", release)[f"{mode}-{workers}"]
@@ -79,6 +85,7 @@ def test_first_resume_compares_the_values_of_the_data(release, mode, monkeypatch
     assert "cannot be compared" not in caplog.text
 
 
+@pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", frameworks.KINDS)
@@ -90,7 +97,18 @@ def test_default_group_or_adapter_resumes(kind):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("kind", "workers"), scenarios.STATE_RESUMES)
+@pytest.mark.parametrize(
+    ("kind", "workers"),
+    keep_in_ci(
+        scenarios.STATE_RESUMES,
+        {
+            ("carried", 2): "carried variables",
+            ("lightning", 2): "Lightning's state",
+            ("transformers", 2): "Trainer's state",
+            ("accelerate", 2): "Accelerate's state",
+        },
+    ),
+)
 def test_state_of_the_script_resumes(kind, workers):
     unpack(f"state_{kind}", "0.4.0")
     expected = load_result("resumed_state", "0.4.0")[f"{kind}-{workers}"]
@@ -113,6 +131,7 @@ def test_script_study_resumes():
     assert_matches(scenarios.resume_script_study(), load_result("script_study", "0.3.0"))
 
 
+@pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_check_keeps_its_json():
@@ -125,6 +144,7 @@ def test_check_keeps_its_json():
     assert_matches(result, expected)
 
 
+@pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.parametrize("mode", scenarios.WHOLE_RUNS)
 def test_run_without_failures_keeps_its_trajectory(mode):
@@ -174,6 +194,7 @@ def test_advice_on_a_script_reuses_its_runs_and_keeps_its_schedule(monkeypatch):
         )
 
 
+@pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
@@ -188,6 +209,7 @@ def test_advice_with_a_growing_batch_opens_without_training(release):
     assert not set(load_result("advice", release)["keys"]) - set(list_keys(advice))
 
 
+@pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
@@ -204,8 +226,13 @@ def assert_matches_except(actual, expected, keys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["allreduce", "groups"])
-@pytest.mark.parametrize("release", RESUMES)
+@pytest.mark.parametrize(
+    ("release", "mode"),
+    keep_in_ci(
+        list(product(RESUMES, ["allreduce", "groups"])),
+        {("0.1.0", "allreduce"): "run logs", ("0.1.0", "groups"): "run logs with rounds"},
+    ),
+)
 def test_run_logs_open(release, mode):
     unpack(f"run_{mode}", release)
     expected = load_result("run_logs", release)[mode]
@@ -218,20 +245,28 @@ def test_run_logs_open(release, mode):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["study_builtin", "study_custom"])
-@each_release
+@pytest.mark.parametrize(
+    ("release", "name"),
+    keep_in_ci(
+        list(product(["0.1.0", "0.2.0"], ["study_builtin", "study_custom"])),
+        {("0.1.0", "study_builtin"): "studies 1"},
+    ),
+)
 def test_paused_study_resumes(release, name):
     unpack(name, release)
     assert_matches(scenarios.resume_study(), load_result(name, release))
 
 
 @pytest.mark.slow
-@each_release
+@pytest.mark.parametrize(
+    "release", keep_in_ci([("0.1.0",), ("0.2.0",)], {("0.1.0",): "imported tables"})
+)
 def test_imported_table_opens(release):
     unpack("imported_table", release)
     assert_matches(scenarios.analyze_imported_table(), load_result("imported_table", release))
 
 
+@pytest.mark.release_check
 @pytest.mark.slow
 @pytest.mark.parametrize("name", scenarios.WORKLOADS)
 def test_builtin_workload_keeps_its_fingerprint(name):
@@ -246,6 +281,7 @@ def test_pickled_batch_norm_models_load():
     assert_matches(scenarios.run_pickled_models(), load_result("pickled_models"))
 
 
+@pytest.mark.release_check
 @pytest.mark.slow
 def test_simulation_gives_the_same_result():
     assert_matches(scenarios.simulate(), load_result("simulation"))

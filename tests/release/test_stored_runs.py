@@ -1,11 +1,13 @@
-"""The runs that 0.5.0 and 0.6.0 stopped resume with all their state, also at another size."""
+"""The runs that 0.5.0 and later releases stopped resume with all their state, also at another size."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from tests.release import stored_runs
 from tests.release.comparison import assert_matches
+from tests.release.formats import keep_in_ci
 from tests.release.scenarios import FIXTURES
 
 
@@ -23,6 +25,20 @@ HISTORIES = load_results("histories.json")
 HISTORIES["0.5.0"]["restart"]["status"]["samples"] = None
 HISTORIES["0.5.0"]["restart"]["totals"]["counts"] = {}
 RESULTS["0.5.0"]["restart"]["totals"]["counts"] = {}
+FORMATS = {
+    ("0.5.0", "sharded"): "manifest 3",
+    ("0.5.0", "containers"): "declared and per-rank parts",
+    ("0.5.0", "carried"): "re-encoded carried variables",
+    ("0.5.0", "restart"): "restart mode",
+    ("0.5.0", "thinned"): "thinned history",
+    ("0.6.0", "all_values"): "checkpoint state 3",
+    ("0.6.0", "scheduler"): "scheduler state 2",
+    ("0.6.0", "kept_files"): "a framework's kept files",
+    ("0.7.0", "provisional"): "a provisional manifest",
+    ("0.7.0", "frozen_base"): "digests of frozen weights, and a stored --adapt",
+    ("0.7.0", "sync_leader"): "a stored --sync",
+    ("0.7.0", "split"): "a stored first size",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -40,11 +56,12 @@ def assert_resumes(release, name, **changes):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("release", "name"), list_cases(stored_runs.RUNS))
+@pytest.mark.parametrize(("release", "name"), keep_in_ci(list_cases(stored_runs.RUNS), FORMATS))
 def test_run_resumes(release, name):
     assert_resumes(release, name)
 
 
+@pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
@@ -54,6 +71,21 @@ def test_run_resumes(release, name):
 )
 def test_run_resumes_with_another_command(release, name, changes):
     assert_resumes(release, name, **changes)
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "file", "text"),
+    [
+        ("0.7.0", "provisional", "checkpoints/*/manifest.json", '"crc32"'),
+        ("0.7.0", "frozen_base", "checkpoints/*/state.json", '"base_weights", {"dict": [["base"'),
+        ("0.7.0", "frozen_base", "checkpoints/*/state.json", '"tensor": "model.table"'),
+        ("0.7.0", "frozen_base", "events.jsonl", '"adapt":"transformers"'),
+        ("0.7.0", "sync_leader", "events.jsonl", '"sync":"leader"'),
+    ],
+)
+def test_run_has_the_format_that_it_stands_for(release, name, file, text):
+    (path,) = Path("run").glob(file)
+    assert text in path.read_text()
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""What the scripts of the runs that 0.5.0 and 0.6.0 stored have in common.
+"""What the scripts of the runs that 0.5.0 and later releases stored have in common.
 
 Their stored variables name this module, so it keeps its name.
 """
@@ -40,7 +40,8 @@ def after_step(step, stop_step=STOP_STEP):
         file.write(str(step))
     if "--interrupt" in sys.argv and step >= stop_step:
         if step == stop_step and os.environ["RANK"] == "0":
-            os.kill(json.loads(Path("run/control.json").read_text())["pid"], signal.SIGTERM)
+            control = Path(os.environ["SHOAL_RUN_DIR"], "control.json")
+            os.kill(json.loads(control.read_text())["pid"], signal.SIGTERM)
         time.sleep(0.3)  # Recording only: lets the stop arrive within the epoch.
 
 
