@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TypeVar
 
+from shoal._support.worker_thread import WorkerThread
+
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 
@@ -38,7 +40,7 @@ def map_in_threads(function: Callable[[_T], _R], items: Iterable[_T], threads: i
     try:
         with suppress(RuntimeError):  # Python may refuse new threads while it exits.
             for _ in range(min(threads, count) - 1):
-                helper = threading.Thread(target=work, name="shoal-parallel", daemon=True)
+                helper = WorkerThread(target=work, name="shoal-parallel", daemon=True)
                 helper.start()
                 helpers.append(helper)
         work()

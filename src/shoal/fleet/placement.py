@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from shoal._support.warning_log import EVENT
 from shoal._support.worker_env import worker_env
+from shoal._support.worker_thread import set_worker_gpu
 from shoal.errors import UNUSABLE_DEVICE, UsageError
 from shoal.fleet import default_group
 from shoal.fleet.checks.missing_gpu import check_cpu_is_meant
@@ -113,6 +114,7 @@ def resolve_device(
             ),
         )
     torch.cuda.set_device(index)
+    set_worker_gpu(index)
     return torch.device("cuda", index)
 
 

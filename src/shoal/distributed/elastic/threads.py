@@ -10,6 +10,8 @@ from concurrent.futures import Future
 from time import monotonic
 from typing import TypeVar
 
+from shoal._support.worker_thread import WorkerThread
+
 EXIT_SECONDS = 2.0
 _T = TypeVar("_T")
 
@@ -22,7 +24,7 @@ def start(target: Callable[[], object], name: str) -> threading.Thread:
     A daemon thread that returns from C++ during interpreter shutdown aborts the process, so a
     finished worker would appear to have crashed.
     """
-    thread = threading.Thread(target=target, name=name, daemon=True)
+    thread = WorkerThread(target=target, name=name, daemon=True)
     thread.start()
     _threads.add(thread)
     return thread

@@ -23,6 +23,7 @@ from time import sleep
 import torch
 from torch import Tensor
 
+from shoal._support.worker_thread import WorkerThread
 from shoal.distributed.control.connection import AuthenticationFailed, Connection, ResponseHead
 from shoal.distributed.transfer.serialization import (
     MAX_MANIFEST_BYTES,
@@ -335,7 +336,7 @@ class BackgroundFetcher:
         self._busy = False
         self._closed = False
         self.last_error = ""
-        self._thread = threading.Thread(target=self._work, name="shoal-pull", daemon=True)
+        self._thread = WorkerThread(target=self._work, name="shoal-pull", daemon=True)
         self._thread.start()
 
     def request(self, sources: Sequence[str], key: str) -> None:

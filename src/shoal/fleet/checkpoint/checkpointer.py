@@ -42,6 +42,7 @@ from shoal._support.progress import note_progress
 from shoal._support.tensors import is_dense
 from shoal._support.trees import list_tensors
 from shoal._support.worker_env import worker_env
+from shoal._support.worker_thread import WorkerThread
 from shoal.distributed.control.checkpoint_store import (
     DAMAGE,
     KEPT,
@@ -214,9 +215,7 @@ class Checkpointer:
         if self._is_provisional and self.has_step(step):
             # The thread must not refer to this object, which would keep a closed fleet's model alive.
             complete = partial(_complete, self.directory, step, frozenset(self._damaged))
-            self._completion = threading.Thread(
-                target=complete, name="shoal-checkpoint", daemon=False
-            )
+            self._completion = WorkerThread(target=complete, name="shoal-checkpoint", daemon=False)
             self._completion.start()
 
     @contextmanager
@@ -324,23 +323,20 @@ class Checkpointer:
     ) -> None:
         self._write_started_at = time.monotonic()
         pause_seconds = self._write_started_at - self._last_write
-        # A new thread defaults to GPU 0, where torch would take another worker's memory.
-        gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+        has_gpu = torch.cuda.is_initialized()
 
         def work() -> None:
-            if gpu is not None:
-                torch.cuda.set_device(gpu)
             self._throttle.pause()
             cpu_before = time.thread_time()
             self._write(tree, step, is_periodic=is_periodic)
             if is_measured:
                 # Without a GPU, this thread takes its core from training.
-                cpu_seconds = time.thread_time() - cpu_before if gpu is None else 0.0
+                cpu_seconds = 0.0 if has_gpu else time.thread_time() - cpu_before
                 self._set_interval(
                     choose_interval(pause_seconds + cpu_seconds, self._measure_write())
                 )
 
-        self._thread = threading.Thread(target=work, name="shoal-checkpoint", daemon=False)
+        self._thread = WorkerThread(target=work, name="shoal-checkpoint", daemon=False)
         self._thread.start()
 
     def close(self) -> None:

@@ -199,8 +199,6 @@ def write_checkpoint(
         data_name = f"__0_{number}.distcp"
         data = _StoreFile(store, f"{draft.name}/{data_name}", pause, uses_crc=is_provisional)
         for name, tensor in shares[number].items():
-            if tensor.is_cuda:  # A new thread defaults to GPU 0, which may be another worker's.
-                torch.cuda.set_device(tensor.device)
             chunks[name] = {"file": data_name, **data.append(tensor)}
         files[data_name] = data.close()
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from shoal._support.worker_thread import WorkerThread
 from shoal.fleet.checkpoint.checkpointer import await_claim
 
 _TOUCH_SECONDS = 0.5
@@ -42,7 +43,7 @@ class FinalClaim:
                     os.utime(self._path)
 
         with suppress(RuntimeError):  # Python may refuse new threads while it exits.
-            threading.Thread(target=touch, name="shoal-final-claim", daemon=True).start()
+            WorkerThread(target=touch, name="shoal-final-claim", daemon=True).start()
         try:
             yield
         finally:

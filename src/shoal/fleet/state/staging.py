@@ -33,6 +33,7 @@ from shoal._support.limits import available_memory_bytes
 from shoal._support.progress import note_progress
 from shoal._support.staged_pages import track_staged_pages
 from shoal._support.trees import read_bytes
+from shoal._support.worker_thread import WorkerThread
 from shoal.distributed.transfer.serialization import (
     build_state,
     copy_tensor_to_host,
@@ -97,7 +98,7 @@ class StagingBuffers:
         self._throttle = CpuThrottle()
         self._thread: threading.Thread | None = None
         if sum(sizes.values()) >= LARGE_STATE_BYTES:
-            self._thread = threading.Thread(
+            self._thread = WorkerThread(
                 target=self._allocate, args=(sizes.values(),), name="shoal-staging", daemon=True
             )
             self._thread.start()

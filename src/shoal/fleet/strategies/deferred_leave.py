@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import cast
 
+from shoal._support.worker_thread import WorkerThread
 from shoal.distributed.base import SyncPointWorld
 from shoal.errors import ShoalError
 from shoal.fleet.session import Lifecycle, WorkerSession
@@ -33,7 +34,7 @@ class DeferredLeave:
     def start(self) -> None:
         self._session.recorder.phase("user")
         self._session.member.leave_at_next_call(self._complete)
-        threading.Thread(target=self._watch_peers, name="shoal-leave", daemon=True).start()
+        WorkerThread(target=self._watch_peers, name="shoal-leave", daemon=True).start()
 
     def cancel(self) -> None:
         """Leave without the sync point, if the script has not called the fleet again."""

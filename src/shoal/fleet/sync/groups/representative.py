@@ -32,6 +32,7 @@ from typing import Any
 
 from torch import Tensor
 
+from shoal._support.worker_thread import WorkerThread
 from shoal.data.coverage import Coverage
 from shoal.distributed.base import Position, Tree
 from shoal.distributed.control.coordination_client import CoordinationClient
@@ -213,7 +214,7 @@ class GroupRepresentative:
                 self.link, self._connections, self.device, self._holder, self.sent
             )
         self._holder.report = report
-        threading.Thread(
+        WorkerThread(
             target=self._run,
             args=(attempt, self._connection, report),
             name="shoal-groups",
