@@ -12,7 +12,9 @@ import select
 import signal
 import socket
 import stat
+import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from typing import IO
 
@@ -68,6 +70,35 @@ def interrupt_on(*signals: signal.Signals) -> Iterator[None]:
                 signal.signal(number, signal.default_int_handler)
                 stack.callback(signal.signal, number, signal.SIG_DFL)
         yield
+
+
+class _SignalEvent(ctypes.Structure):
+    """Linux's ``struct sigevent``. With zeros in the other fields, it sends the signal to the process."""
+
+    _fields_ = (("value", ctypes.c_void_p), ("signal", ctypes.c_int), ("rest", ctypes.c_int * 14))
+
+
+@contextlib.contextmanager
+def kill_after(seconds: float) -> Iterator[None]:
+    """On Linux, have the kernel kill this process if the block takes longer. That needs no GIL.
+
+    ``faulthandler`` and ``signal.alarm`` have one timer each, which the script may be using.
+    """
+    if sys.platform != "linux":
+        yield
+        return
+    library = ctypes.CDLL("librt.so.1", use_errno=True)
+    timer, event = ctypes.c_void_p(), _SignalEvent(signal=signal.SIGKILL)
+    if library.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer)):
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    try:
+        no_interval = 0, 0
+        delay = divmod(round(seconds * 1e9), 10**9)
+        library.timer_settime(timer, 0, (ctypes.c_long * 4)(*no_interval, *delay), None)
+        yield
+    finally:
+        library.timer_delete(timer)
 
 
 def adopt_orphans(adopts: bool) -> None:

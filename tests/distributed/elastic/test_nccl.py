@@ -17,7 +17,15 @@ from torch import Tensor
 from torch._C import _distributed_c10d as dist
 
 from shoal.distributed.elastic import nccl
-from shoal.distributed.elastic.nccl import NcclCommunicator, NcclReduction, connect, is_wanted
+from shoal.distributed.elastic.nccl import (
+    CallGuard,
+    KernelState,
+    KernelWatch,
+    NcclCommunicator,
+    NcclReduction,
+    connect,
+    is_wanted,
+)
 from shoal.distributed.elastic.process_group import ElasticProcessGroup
 from shoal.errors import ResumableStop, UsageError
 from tests.distributed.elastic.test_process_group import Attempt
@@ -42,6 +50,15 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return Clock(monkeypatch)
 
 
+@pytest.fixture(autouse=True)
+def cuda(monkeypatch: pytest.MonkeyPatch) -> mock.MagicMock:
+    """Records the calls of ``torch.cuda``."""
+    recorder = mock.MagicMock()
+    for name in ("Event", "Stream", "stream", "synchronize"):
+        monkeypatch.setattr(torch.cuda, name, getattr(recorder, name))
+    return recorder
+
+
 class Work:
     """A reduction that completes after a number of polls."""
 
@@ -57,10 +74,13 @@ class Work:
         if self.error:
             raise RuntimeError(self.error)
 
+    def get_future(self) -> mock.Mock:
+        return mock.Mock()
+
 
 def test_wait_returns_when_the_kernel_completes(clock: Clock) -> None:
     work = Work(5)
-    NcclReduction(work, lambda: False, clock.now + 10).wait(lambda: False)
+    NcclReduction(work, None, CallGuard(), clock.now + 10).wait(lambda: False)
     assert work.looks < 0
 
 
@@ -74,8 +94,10 @@ def test_wait_returns_when_the_kernel_completes(clock: Clock) -> None:
     ],
 )
 def test_a_failed_reduction_raises(clock: Clock, work, is_aborted, is_lost, error, seconds) -> None:
+    guard = CallGuard()
+    guard.is_closed = is_aborted
     with pytest.raises(RuntimeError, match=error):
-        NcclReduction(work, lambda: is_aborted, clock.now + 10).wait(lambda: is_lost)
+        NcclReduction(work, None, guard, clock.now + 10).wait(lambda: is_lost)
     assert clock.now - 100 == pytest.approx(seconds, abs=0.002)
 
 
@@ -220,7 +242,9 @@ def test_close_stops_running_kernels_before_returning(
     backend.work = Work(float("inf") if is_busy else 0)
     monkeypatch.setattr(torch.cuda, "synchronize", lambda device: backend.message.append("passed"))
     engine = NcclCommunicator(backend, GPU)
-    engine.all_reduce(torch.ones(3), 10.0)
+    reduction = engine.all_reduce(torch.ones(3), 10.0)
+    if not is_busy:
+        reduction.wait(lambda: False)
     group = ElasticProcessGroup(SimpleNamespace(), {}, 0, lambda is_lost: engine)  # type: ignore[arg-type]
     group.connect_gpus()
     group.close()
@@ -258,6 +282,16 @@ def test_completed_kernel_fails_if_a_peer_aborted(groups: list[ElasticProcessGro
             wait()
 
 
+def test_only_unconfirmed_sums_become_zeros(groups: list[ElasticProcessGroup]) -> None:
+    confirmed, unconfirmed = GpuTensor([1.0]), GpuTensor([torch.nan])
+    waits = [groups[0].all_reduce(confirmed, 30.0), groups[1].all_reduce(GpuTensor([1.0]), 30.0)]
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda wait: wait(), waits))
+    groups[0].all_reduce(unconfirmed, 30.0)
+    groups[0].close()
+    assert (confirmed.item(), unconfirmed.item()) == (2, 0)
+
+
 def test_one_barrier_confirms_all_earlier_reductions(groups: list[ElasticProcessGroup]) -> None:
     def exchange(group: ElasticProcessGroup) -> tuple[list[list[float]], int]:
         tensors = [GpuTensor([1.0]), GpuTensor([2.0]), torch.tensor([3.0]), GpuTensor([4.0])]
@@ -286,40 +320,97 @@ def test_an_abort_that_hangs_ends_the_process(monkeypatch, capfd) -> None:
     exited = threading.Event()
     monkeypatch.setattr(nccl, "_ABORT_SECONDS", 0.01)
     monkeypatch.setattr(os, "_exit", lambda code: exited.set())
+    monkeypatch.setattr(nccl, "kill_after", kill_after := mock.MagicMock())
     backend = FakeNcclGroup()
     backend.abort = partial(exited.wait, 30)
     communicator = NcclCommunicator(backend, GPU)
     communicator.all_reduce(torch.ones(1), 0.01)
     communicator.abort()
     assert exited.is_set() and "most recent call first" in capfd.readouterr().err
+    assert kill_after.mock_calls[:2] == [mock.call(5.01), mock.call().__enter__()]
 
 
-@pytest.mark.parametrize(
-    ("is_broken", "seconds", "looks", "is_aborted"),
-    [(False, 9, 99, False), (True, 0, 99, True), (False, 11, 99, True), (False, 11, 0, False)],
-)
-def test_another_thread_aborts_failed_kernels(
-    clock, monkeypatch, is_broken, seconds, looks, is_aborted
-) -> None:
-    monkeypatch.setattr(torch.cuda, "synchronize", lambda device: None)
-    backend = FakeNcclGroup()
-    backend.work = Work(looks)
+@pytest.fixture
+def kernel_end(cuda: mock.MagicMock, monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Set it to end the kernels. This thread must not wait for them."""
+    ended = threading.Event()
+
+    def synchronize() -> None:
+        assert threading.current_thread() is not threading.main_thread()
+        ended.wait()
+
+    cuda.Stream().record_event().synchronize.side_effect = synchronize
+    monkeypatch.setattr(nccl, "_WATCH_SECONDS", 0.01)
+    yield ended
+    ended.set()
+
+
+def start_sum(backend: FakeNcclGroup, *, is_broken: bool) -> tuple[ElasticProcessGroup, Any]:
     group = ElasticProcessGroup(mock.Mock(), {}, 0, lambda _: NcclCommunicator(backend, GPU))
     group.broken = lambda: is_broken
     group.connect_gpus()
-    group.all_reduce(mock.Mock(is_cuda=True), 10)
+    return group, group.all_reduce(mock.Mock(is_cuda=True), 10)
+
+
+@pytest.mark.parametrize(
+    ("is_broken", "seconds", "has_ended", "is_running", "is_aborted"),
+    [
+        (False, 1, False, True, False),
+        (False, 9, False, True, False),
+        (False, 9, True, False, False),
+        (False, 11, True, False, False),
+        (False, 11, False, False, True),
+        (True, 0, False, False, True),
+    ],
+)
+def test_another_thread_aborts_failed_kernels_without_a_poll(
+    clock, kernel_end, monkeypatch, is_broken, seconds, has_ended, is_running, is_aborted
+) -> None:
+    backend = FakeNcclGroup()
+    backend.work = mock.Mock()
+    group, _ = start_sum(backend, is_broken=is_broken)
+    if has_ended:
+        kernel_end.set()
+        monkeypatch.setattr(nccl, "_WATCH_SECONDS", 60.0)
     clock.pass_seconds(seconds)
-    group.abort_failed_kernels()
+    assert group.watch_kernels() == is_running
     assert backend.message == ["aborted"] * is_aborted
+    backend.work.is_completed.assert_not_called()
 
 
-def test_a_kernel_counts_as_running_only_until_its_deadline(clock: Clock) -> None:
-    stuck = NcclReduction(Work(float("inf")), lambda: False, clock.now + 10)
-    assert stuck.is_running()
-    assert not NcclReduction(Work(), lambda: False, clock.now + 10).is_running()
-    assert not NcclReduction(stuck.work, lambda: True, clock.now + 10).is_running()
-    clock.pass_seconds(10)
-    assert not stuck.is_running()
+def test_after_a_broken_connection_the_abort_is_the_first_call(cuda) -> None:
+    group, wait = start_sum(cuda.backend, is_broken=True)
+    cuda.reset_mock()
+    with pytest.raises(RuntimeError, match="a member was lost"):
+        wait()
+    group.close()
+    assert cuda.mock_calls[0] == mock.call.backend.abort()
+
+
+def test_an_aborted_kernel_does_not_count_as_running(clock: Clock) -> None:
+    reduction = NcclReduction(Work(float("inf")), None, CallGuard(), clock.now + 10)
+    assert KernelWatch().read_state([reduction]) is KernelState.RUNNING
+    reduction.guard.close()
+    assert KernelWatch().read_state([reduction]) is KernelState.IDLE
+
+
+def test_an_abort_never_overtakes_the_one_that_torch_makes_after_an_error(monkeypatch) -> None:
+    monkeypatch.setattr(nccl, "_LAUNCH_SECONDS", 0.0)
+    backend = mock.Mock()
+    communicator = NcclCommunicator(backend, GPU)
+    aborting = threading.Thread(target=communicator.abort)
+
+    def abort_and_raise():
+        aborting.start()
+        aborting.join(0.05)
+        backend.abort.assert_not_called()
+        raise RuntimeError("NCCL operation failed")
+
+    backend.allreduce().wait.side_effect = abort_and_raise
+    with pytest.raises(RuntimeError, match="NCCL operation failed"):
+        communicator.all_reduce(torch.ones(1), 10).wait(lambda: False)
+    aborting.join()
+    backend.abort.assert_called_once()
 
 
 def test_an_abort_waits_for_a_launch_and_refuses_the_next(monkeypatch) -> None:

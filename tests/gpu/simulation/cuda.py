@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +16,7 @@ from tests.gpu.simulation.device import is_on_device, real_device, state
 
 _SYNC_DEBUG_MODES = {"default": 0, "warn": 1, "error": 2}
 _current = SimpleNamespace(index=0)
+_thread = threading.local()
 
 
 class Stream:
@@ -22,15 +24,16 @@ class Stream:
 
     def __init__(self, *_: Any, priority: int = 0) -> None:
         self.has_collectives = False
+        self.followed: list[Any] = []
 
     def wait_stream(self, stream: Stream) -> None: ...
 
     def wait_event(self, event: Event) -> None:
         state.awaited = [*state.awaited, *event.collectives]
 
-    def record_event(self) -> Event:
-        event = Event()
-        event.collectives = state.queued if self.has_collectives else []
+    def record_event(self, event: Event | None = None) -> Event:
+        event = event or Event()
+        event.collectives = state.queued if self.has_collectives else self.followed
         return event
 
     def synchronize(self) -> None:
@@ -40,7 +43,7 @@ class Stream:
 class Event:
     """Waiting for an event leaves later kernels queued, so it is not a wait for the whole device."""
 
-    def __init__(self, *, enable_timing: bool = False) -> None:
+    def __init__(self, *, enable_timing: bool = False, blocking: bool = False) -> None:
         self.collectives: list[Any] = []
 
     def record(self, stream: Stream | None = None) -> None: ...
@@ -52,12 +55,21 @@ class Event:
         return 0.0
 
     def synchronize(self) -> None:
+        for work in self.collectives:
+            work.wait()
         device.finish_downloads()
+
+
+def follow(work: Any) -> None:
+    """Make the events of the stream that this thread has chosen wait for a collective on another."""
+    stream = _thread.stream
+    stream.followed = [*(other for other in stream.followed if not other.is_done), work]
 
 
 @contextlib.contextmanager
 def _use_stream(stream: Stream | None) -> Iterator[None]:
     before = state.queued
+    _thread.stream = stream
     yield
     if stream is not None and state.queued is not before:
         stream.has_collectives = True

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch._C import _distributed_c10d as dist
 
+from tests.gpu.simulation.cuda import follow
 from tests.gpu.simulation.device import NAME, host_view, is_on_device, state, view_memory
 
 
@@ -54,10 +55,16 @@ class Work:
         while not self.is_completed():
             time.sleep(0.001)
 
+    def get_future(self) -> Any:
+        """Its ``wait`` makes the current stream wait, and not the host."""
+        return SimpleNamespace(wait=lambda: follow(self))
+
     def abort(self) -> None:
         with self._lock:
             if not self.is_done:
-                view_memory(self._tensor).fill_(113)
+                garbage = view_memory(self._tensor).view(-1).fill_(113)
+                if garbage.is_floating_point():
+                    garbage[::2] = math.nan
                 self.is_done = True
 
 
@@ -87,6 +94,9 @@ class ProcessGroupNCCL:
         options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
         self._gloo = dist.ProcessGroupGloo(self._store, self._rank, self._size, options)
         self._kept.append(self._gloo)
+
+    def size(self) -> int:
+        return self._size
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> Work | None:
         (tensor,) = tensors

@@ -14,19 +14,24 @@ The backend is the one that torch itself uses for ``"nccl"``. The one of torch 2
 reconfigured, but that also destroys the communicator and creates another, and leaves finding the members
 and dead peers to the caller. So each membership gets a new backend object on every version.
 
+Any call of CUDA's can block while another thread waits for the device (pytorch/pytorch#101463), and a poll
+holds the GIL meanwhile. If that wait is for a lost peer's kernel, no thread is left to abort it. So only the
+thread that needs a result polls it, and an abort neither polls nor launches anything before it has called NCCL.
+
 Limits: tested on a stand-in for CUDA and NCCL, not on a GPU. NCCL needs a separate GPU for each worker.
 """
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import faulthandler
 import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -37,6 +42,7 @@ import torch
 import torch.distributed
 from torch import Tensor
 
+from shoal._support.processes import kill_after
 from shoal._support.torch_internals import c10d as dist
 from shoal._support.torch_internals import finalize_aborted_nccl, find_nccl_backend, set_option
 from shoal.distributed.elastic import threads
@@ -49,7 +55,11 @@ _LONGEST_PAUSE_SECONDS = 1e-3
 _CONNECT_SECONDS = 120.0
 # Below the timeout after which torch gives up an abort, and leaves the kernels running.
 _ABORT_SECONDS = 100.0
+_REPORT_SECONDS = 5.0
 _LAUNCH_SECONDS = 1.0
+# Most reductions are confirmed within this time, and so need no thread that watches them.
+_UNWATCHED_SECONDS = 5.0
+_WATCH_SECONDS = 0.5
 # A collective without a timeout would get the one for connecting. Only NcclReduction's deadline limits it.
 NO_TIMEOUT = timedelta(days=365)
 _POLL_SECONDS = 0.01
@@ -246,7 +256,8 @@ def exit_if_stuck(device: torch.device, step_seconds: float) -> Iterator[None]:
     with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads during shutdown.
         timer.start()
     try:
-        yield
+        with kill_after(seconds + _REPORT_SECONDS):  # The report needs the GIL.
+            yield
     finally:
         timer.cancel()
 
@@ -267,47 +278,58 @@ def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torc
         raise RuntimeError("two members share a GPU")
 
 
-class LaunchGuard:
-    """Keeps launches and an abort apart, as "Fault Tolerance" in NCCL's user guide requires.
+class CallGuard:
+    """Keeps NCCL's calls and an abort apart, as "Fault Tolerance" in its user guide requires.
 
-    A launch returns within microseconds, unless it is blocked behind a kernel that waits for a lost peer.
-    Only the abort can end such a launch, so it then goes ahead.
+    A launch or a poll returns within microseconds, unless it is blocked behind a kernel that waits for a
+    lost peer. Only the abort can end such a call, so it then goes ahead.
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._call_lock = threading.Lock()
+        self._abort_lock = threading.Lock()
         self.is_closed = False
 
     @contextlib.contextmanager
-    def launching(self) -> Iterator[None]:
-        with self._lock:
-            if self.is_closed:  # torch would try to connect again.
+    def calling(self, *, may_abort: bool = False) -> Iterator[None]:
+        """Enclose a call. One that ``may_abort`` is never overtaken, as two aborts would free memory twice."""
+        with self._abort_lock if may_abort else self._call_lock:
+            if self.is_closed:  # A launch would try to connect again.
                 raise RuntimeError("the communicator was aborted")
             yield
 
     def close(self) -> None:
-        """Refuse further launches, and wait for the current one."""
+        """Refuse further calls, and wait for the current one."""
         self.is_closed = True
-        if self._lock.acquire(timeout=_LAUNCH_SECONDS):
-            self._lock.release()
+        if self._call_lock.acquire(timeout=_LAUNCH_SECONDS):
+            self._call_lock.release()
+        with self._abort_lock:
+            pass
+
+
+def record_end(stream: torch.cuda.Stream) -> Any:
+    """Return an event after all that ``stream`` has queued. A thread that waits for it sleeps."""
+    return stream.record_event(torch.cuda.Event(blocking=True))
 
 
 class NcclCommunicator:
     """Wraps torch's NCCL backend so that it can be polled and aborted.
 
-    An unfinished ``Work`` must not outlive its backend, so each reduction refers to this object.
+    An unfinished ``Work`` must not outlive its backend, so its group keeps this object until the abort.
     """
 
     def __init__(self, engine: Any, device: torch.device, store: dist.Store | None = None):
         self.backend = engine
         self._store = store  # torch does not keep a Python store alive
         self.device = device
-        # These handles keep their tensors allocated while kernels write to them.
-        self._in_flight: list[dist.Work] = []
+        # It only waits for torch's own stream, on which Python cannot record an event.
+        self._follower = torch.cuda.Stream(device)
+        # These keep their tensors allocated while kernels write to them.
+        self._in_flight: list[NcclReduction] = []
         self._abort_lock = threading.Lock()
         self._destroyed = False
         self._limit_seconds = 0.0
-        self._guard = LaunchGuard()
+        self._guard = CallGuard()
 
     @property
     def aborted(self) -> bool:
@@ -320,72 +342,78 @@ class NcclCommunicator:
         if _is_blocking():
             self.backend.eager_connect_single_device(self.device)
         count = torch.ones(1, device=self.device)
-        deadline = monotonic() + _CONNECT_SECONDS
-        NcclReduction(self._reduce(count), lambda: self.aborted, deadline).wait(lambda: False)
+        self._reduce(count, _CONNECT_SECONDS).wait(lambda: False)
         if float(count) != size:
             raise RuntimeError(f"the sum of {size} ones is {float(count)}")
 
     def all_reduce(self, tensor: Tensor, limit_seconds: float) -> NcclReduction:
         """Start an in-place sum after the work already queued on the current stream."""
-        self._in_flight = [work for work in self._in_flight if not work.is_completed()]
         self._limit_seconds = limit_seconds
-        work = self._reduce(tensor)
-        self._in_flight.append(work)
-        return NcclReduction(work, lambda: self.aborted, monotonic() + limit_seconds)
+        return self._reduce(tensor, limit_seconds)
 
-    def _reduce(self, tensor: Tensor) -> dist.Work:
+    def _reduce(self, tensor: Tensor, limit_seconds: float) -> NcclReduction:
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM  # pyright: ignore - stubs lack it
         options.timeout = NO_TIMEOUT
-        with self._guard.launching():
-            return self.backend.allreduce([tensor], options)
+        with self._guard.calling():
+            work = self.backend.allreduce([tensor], options)
+            with torch.cuda.stream(self._follower):
+                work.get_future().wait()  # The stream waits, and the host does not.
+            end = record_end(self._follower)
+            reduction = NcclReduction(work, end, self._guard, monotonic() + limit_seconds, tensor)
+            self._in_flight = [*(one for one in self._in_flight if not one.has_ended), reduction]
+        return reduction
 
     def abort(self) -> None:
         """Fail all reductions and wait for their kernels to stop. Thread-safe and idempotent."""
-        self._guard.close()
-        with self._abort_lock:
-            if self._destroyed:
-                return
-            self._destroyed = True
-            # After a lasting CUDA error this raises. The worker then ends, and is replaced.
-            was_busy = any(not work.is_completed() for work in self._in_flight)
-            try:
-                with self._limit_abort():
+        with self._limit_abort():
+            self._guard.close()
+            with self._abort_lock:
+                if self._destroyed:
+                    return
+                self._destroyed = True
+                try:
                     self.backend.abort()
-                    if was_busy:
+                    if not all(reduction.has_ended for reduction in self._in_flight):
                         torch.cuda.synchronize(self.device)
                     finalize_aborted_nccl(self.backend)
-            except RuntimeError as error:
-                _log.warning("Could not abort the NCCL communicator: %s", error)
-            self._in_flight = []
+                except RuntimeError as error:
+                    _log.warning("Could not abort the NCCL communicator: %s", error)
+                self._in_flight = []
 
     def _limit_abort(self) -> contextlib.AbstractContextManager[None]:
-        if (
-            not self._limit_seconds
-        ):  # It never trained, and is aborted in a thread that nothing waits for.
+        # If it has never trained, it is aborted in a thread that nothing waits for.
+        if not self._limit_seconds:
             return contextlib.nullcontext()
         return exit_if_stuck(self.device, self._limit_seconds)
 
 
 @dataclass(slots=True, eq=False)
 class NcclReduction:
-    """A pollable GPU reduction with a ``time.monotonic`` deadline."""
+    """A pollable GPU reduction. Its times are those of ``time.monotonic``.
+
+    Attributes:
+        end: A CUDA event after its kernel.
+        tensor: That of an in-place sum, which stays allocated while the kernel may use it.
+        has_ended: Whether a thread has seen the kernel's end. Reading this does not call CUDA.
+    """
 
     work: dist.Work
-    is_aborted: Callable[[], bool]
+    end: Any
+    guard: CallGuard
     deadline: float
+    tensor: Tensor | None = None
+    started_at: float = field(default_factory=lambda: monotonic())
+    has_ended: bool = False
 
-    def is_running(self) -> bool:
-        return monotonic() < self.deadline and not (self.is_aborted() or self.work.is_completed())
-
-    def is_overdue(self) -> bool:
-        return monotonic() >= self.deadline and not (self.is_aborted() or self.work.is_completed())
+    def is_aborted(self) -> bool:
+        return self.guard.is_closed
 
     def wait(self, is_lost: Callable[[], bool]) -> None:
         """Wait for the kernel. Raise RuntimeError on failure, abort, timeout or ``is_lost()``."""
         pause = _PAUSE_SECONDS
         check_at = monotonic() + _POLL_SECONDS
-        while not (self.is_aborted() or self.work.is_completed()):
+        while not self._poll():
             if (now := monotonic()) >= self.deadline:
                 raise RuntimeError("the GPU reduction timed out")
             if now >= check_at:
@@ -394,6 +422,58 @@ class NcclReduction:
                 check_at = now + _POLL_SECONDS
             sleep(pause)
             pause = min(1.5 * pause, _LONGEST_PAUSE_SECONDS)
-        if self.is_aborted():
-            raise RuntimeError("the communicator was aborted")
-        self.work.wait()  # Raises any error, and makes the result visible to the current stream.
+        # After an error of NCCL's, torch aborts the communicator here and raises.
+        with self.guard.calling(may_abort=True):
+            self.work.wait()  # It makes the result visible to the current stream.
+        self.has_ended = True
+
+    def _poll(self) -> bool:
+        with self.guard.calling():
+            return self.work.is_completed()
+
+
+class KernelState(enum.Enum):
+    """What a membership's collectives are doing on the GPU."""
+
+    IDLE = enum.auto()
+    """None is known to be running."""
+    RUNNING = enum.auto()
+    """One may be running, within its time."""
+    OVERDUE = enum.auto()
+    """One is running after its deadline."""
+
+
+class KernelWatch:
+    """Tells the thread that may have to abort about the kernels, without a call of CUDA's in that thread.
+
+    Another thread waits for their events, which releases the GIL.
+    """
+
+    def __init__(self) -> None:
+        self._thread: threading.Thread | None = None
+
+    def read_state(self, reductions: Sequence[NcclReduction]) -> KernelState:
+        """Return within ``_WATCH_SECONDS``. ``reductions`` are those of one stream."""
+        running = [one for one in reductions if not (one.has_ended or one.is_aborted())]
+        if not running:
+            return KernelState.IDLE
+        running.sort(key=lambda reduction: reduction.started_at)
+        if monotonic() < min(running[0].started_at + _UNWATCHED_SECONDS, running[0].deadline):
+            return KernelState.RUNNING
+        if self._thread is None or not self._thread.is_alive():
+            self._thread = threads.start(partial(_await_ends, running), "shoal-watch-kernels")
+        self._thread.join(_WATCH_SECONDS)
+        oldest = next((one for one in running if not one.has_ended), None)
+        if oldest is None:
+            return KernelState.IDLE
+        # A thread that has ended may have had an earlier list. The next call starts another.
+        is_overdue = self._thread.is_alive() and monotonic() >= oldest.deadline
+        return KernelState.OVERDUE if is_overdue else KernelState.RUNNING
+
+
+def _await_ends(reductions: Sequence[NcclReduction]) -> None:
+    for reduction in reductions:
+        # A CUDA error ends all kernels, and the training thread gets it too.
+        with contextlib.suppress(RuntimeError):
+            reduction.end.synchronize()
+        reduction.has_ended = True

@@ -6,6 +6,8 @@ prefetches as usual, but they do not overlap with each other.
 
 The host does not wait for a gather or a reduce-scatter, so a step may compute with what an aborted kernel
 has left. It never commits: the worker that aborted enters no confirmation, which precedes every vote.
+The script would see that garbage, for example as a NaN loss, and may exit on it. So a sum with a known
+result follows each of these collectives, and the device replaces their output with zeros if that sum is wrong.
 
 Limits: tested on a stand-in for CUDA and NCCL, not on a GPU.
 """
@@ -22,25 +24,26 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import all_gather_of, reduce_scatter_of
 from shoal._support.torch_internals import c10d as dist
 from shoal.distributed.elastic import threads
 from shoal.distributed.elastic.nccl import (
     NO_TIMEOUT,
-    LaunchGuard,
+    CallGuard,
     NcclCommunicator,
     NcclReduction,
     exit_if_stuck,
+    record_end,
 )
 
 
 @dataclass(slots=True)
 class _QueuedKernel:
-    """The end of a kernel, as a ``Work``. ``tensor`` stays allocated while the kernel may use it."""
+    """The end of a kernel, as a ``Work``."""
 
     event: Any
     device: torch.device
-    tensor: Tensor | None = None
 
     def is_completed(self) -> bool:
         return self.event.query()
@@ -59,7 +62,7 @@ class KernelQueue:
         self._communicators: list[NcclCommunicator] = []
         self._limit_seconds = 0.0
         self._abort_lock = threading.Lock()
-        self._guard = LaunchGuard()
+        self._guard = CallGuard()
 
     def add(self, communicator: NcclCommunicator) -> QueuedCommunicator:
         self._communicators.append(communicator)
@@ -67,8 +70,7 @@ class KernelQueue:
 
     def launch(
         self,
-        start: Callable[[Any], object],
-        options: Any,
+        start: Callable[[], object],
         limit_seconds: float,
         kept: Tensor | None = None,
     ) -> NcclReduction:
@@ -79,15 +81,14 @@ class KernelQueue:
                 waits, so the caller can free the tensors as after a kernel of its own.
         """
         self._limit_seconds = limit_seconds
-        options.asyncOp = False  # torch then uses the current stream, and keeps no tensor alive.
-        options.timeout = NO_TIMEOUT
         self._stream.wait_stream(torch.cuda.current_stream(self._device))
-        with self._guard.launching(), torch.cuda.stream(self._stream):
-            start(options)
-        kernel: Any = _QueuedKernel(self._stream.record_event(), self._device, kept)
+        with self._guard.calling(), torch.cuda.stream(self._stream):
+            start()
+        end = record_end(self._stream)
+        kernel: Any = _QueuedKernel(end, self._device)
         if kept is None:
             kernel.wait()
-        return NcclReduction(kernel, lambda: self._guard.is_closed, monotonic() + limit_seconds)
+        return NcclReduction(kernel, end, self._guard, monotonic() + limit_seconds, kept)
 
     def abort(self) -> None:
         """Fail all collectives and wait for their kernels to stop. Thread-safe and idempotent.
@@ -112,24 +113,59 @@ class KernelQueue:
                 torch.cuda.synchronize(self._device)
 
 
+def _set_queued(options: Any) -> Any:
+    options.asyncOp = False  # torch then uses the current stream, and keeps no tensor alive.
+    options.timeout = NO_TIMEOUT
+    return options
+
+
 class QueuedCommunicator:
     """One communicator of a :class:`KernelQueue`. Its reductions are sums."""
 
     def __init__(self, backend: Any, queue: KernelQueue) -> None:
         self._backend = backend
         self._queue = queue
+        self._checks = 0
+        self._last_check: Tensor | None = None
 
     def all_reduce(self, tensor: Tensor, limit_seconds: float) -> NcclReduction:
-        start = partial(self._backend.allreduce, [tensor])
-        return self._queue.launch(start, dist.AllreduceOptions(), limit_seconds, kept=tensor)
+        return self._queue.launch(partial(self._start_sum, tensor), limit_seconds, kept=tensor)
 
     def all_gather(self, output: Tensor, tensor: Tensor, limit_seconds: float) -> NcclReduction:
-        start = partial(all_gather_of(self._backend), output, tensor)
-        return self._queue.launch(start, dist.AllgatherOptions(), limit_seconds)
+        """Queue it. :meth:`zero_if_aborted` follows."""
+        options = _set_queued(dist.AllgatherOptions())
+        start = partial(all_gather_of(self._backend), output, tensor, options)
+        return self._launch_with_check(start, output.device, limit_seconds)
 
     def reduce_scatter(self, output: Tensor, tensor: Tensor, limit_seconds: float) -> NcclReduction:
-        start = partial(reduce_scatter_of(self._backend), output, tensor)
-        return self._queue.launch(start, dist.ReduceScatterOptions(), limit_seconds)
+        """Queue it. :meth:`zero_if_aborted` follows."""
+        options = _set_queued(dist.ReduceScatterOptions())
+        start = partial(reduce_scatter_of(self._backend), output, tensor, options)
+        return self._launch_with_check(start, output.device, limit_seconds)
+
+    def zero_if_aborted(self, output: Tensor) -> None:
+        """Queue zeros for the last collective's output, in case any member has aborted that."""
+        assert self._last_check is not None
+        data = byte_view(output)
+        if data.numel() % 8 == 0 and data.storage_offset() % 8 == 0:
+            data = data.view(torch.int64)  # The kernel's time depends on the number of elements.
+        data.masked_fill_(self._last_check != self._checks * self._backend.size(), 0)
 
     def abort(self) -> None:
         self._queue.abort()
+
+    def _start_sum(self, tensor: Tensor) -> None:
+        self._backend.allreduce([tensor], _set_queued(dist.AllreduceOptions()))
+
+    def _launch_with_check(
+        self, start: Callable[[], object], device: torch.device, limit_seconds: float
+    ) -> NcclReduction:
+        # An aborted kernel may read what NCCL's buffers still hold, so no two checks have the same terms.
+        self._checks += 1
+        check = self._last_check = torch.full((1,), self._checks, device=device)
+
+        def start_both() -> None:
+            start()
+            self._start_sum(check)
+
+        return self._queue.launch(start_both, limit_seconds)
