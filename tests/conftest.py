@@ -26,6 +26,7 @@ from shoal.fleet.script.stack import ScriptStack
 from shoal.testing import processes
 from tests import cases, nightly, selection
 from tests.budget import plugin as budget
+from tests.cuda.stand_in import plugin as cuda_faults
 from tests.startup import sitecustomize
 
 os.environ["PYTHONPATH"] = os.pathsep.join(
@@ -64,6 +65,7 @@ def pytest_addoption(pluginmanager):
     pluginmanager.register(selection)
     pluginmanager.register(nightly)
     pluginmanager.register(budget)
+    pluginmanager.register(cuda_faults)
 
 
 def pytest_configure(config):

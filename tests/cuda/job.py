@@ -89,6 +89,16 @@ class Job:
     def list_workers(self):
         return [report for report in self.list_reports() if is_running(report["pid"])]
 
+    def wait_until_held(self, size):
+        """Return the workers, once ``size`` of them wait before the held step."""
+
+        def are_held():
+            assert self._process.poll() is None, "The run ended before the held step."
+            return [worker["step"] for worker in self.list_workers()] == [self.held_step] * size
+
+        until(are_held, "the held step", 300)
+        return self.list_workers()
+
     def step_until(self, condition, what):
         """Allow further steps, ever more slowly, so that a slow start of a worker uses up few of them."""
         pause_seconds = 0.25

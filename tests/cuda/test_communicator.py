@@ -1,5 +1,6 @@
 """shoal's communicators on torch's own NCCL backend. Each member is a thread."""
 
+import dataclasses
 import gc
 import os
 import threading
@@ -61,7 +62,7 @@ def test_only_its_own_limit_ends_the_wait_for_a_late_peer(pool, monkeypatch, is_
     tensors = [[torch.ones(4, device=device) for _ in range(2)] for device in DEVICES]
     first = members[0].all_reduce(tensors[0][0], 600)
     with pytest.raises(RuntimeError, match="the GPU reduction timed out"):
-        nccl.NcclReduction(first.work, first.is_aborted, nccl.monotonic() + 4).wait(lambda: False)
+        dataclasses.replace(first, deadline=nccl.monotonic() + 4).wait(lambda: False)
     reductions = [first, members[0].all_reduce(tensors[0][1], 600)]
     reductions += [members[1].all_reduce(tensor, 600) for tensor in tensors[1]]
     for reduction in reductions:
@@ -77,6 +78,79 @@ def test_an_abort_ends_a_reduction_and_the_members_connect_again(pool):
     with pytest.raises(RuntimeError, match="aborted"):
         reduction.wait(lambda: False)
     abort_both(pool, connect_both(pool))
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_a_kernel_is_watched_while_another_thread_waits_for_the_device(
+    pool, monkeypatch, is_queued
+):
+    monkeypatch.setattr(nccl, "_UNWATCHED_SECONDS", 0.0)
+    monkeypatch.setattr(nccl, "_WATCH_SECONDS", 0.05)
+    members = connect_both(pool)
+    if is_queued:
+        members = [KernelQueue(member.device).add(member) for member in members]
+    tensors = [torch.ones(4, device=device) for device in DEVICES]
+    watch = nccl.KernelWatch()
+    reduction = members[0].all_reduce(tensors[0], 600)
+    assert (tensors[0].new_ones(1) + 1).item() == 2, "Other kernels do not wait for it."
+    pool.submit(torch.cuda.synchronize, DEVICES[0])
+    until(lambda: stand_in.is_waiting_for_device(DEVICES[0].index), "the wait")
+    polls = stand_in.read_counts().polls
+    assert watch.read_state([reduction]) is nccl.KernelState.RUNNING
+    reduction.deadline = nccl.monotonic()
+    assert watch.read_state([reduction]) is nccl.KernelState.OVERDUE
+    assert stand_in.read_counts().polls == polls
+    members[1].all_reduce(tensors[1], 600).wait(lambda: False)
+    until(lambda: watch.read_state([reduction]) is nccl.KernelState.IDLE, "the kernel's end")
+    abort_both(pool, members)
+
+
+@pytest.mark.parametrize("collective", ["all_gather", "reduce_scatter"])
+def test_an_aborted_collective_of_a_replica_leaves_zeros_on_all_members(pool, collective):
+    members = [KernelQueue(member.device).add(member) for member in connect_both(pool)]
+    sizes, expected = {"all_gather": ((6, 3), [1] * 6), "reduce_scatter": ((3, 6), [2] * 3)}[
+        collective
+    ]
+    tensors = [[torch.ones(size, device=device) for size in sizes] for device in DEVICES]
+
+    def launch(rank):
+        getattr(members[rank], collective)(*tensors[rank], 600)
+
+    def read(rank):
+        members[rank].zero_if_aborted(tensors[rank][0])
+        return tensors[rank][0].tolist()
+
+    launch(0)
+    launch(1)
+    assert [read(0), read(1)] == [expected] * 2
+    launch(0)
+    aborting = pool.submit(members[0].abort)
+    assert read(0) == [0] * sizes[0]
+    launch(1)  # This member does not know of the abort.
+    assert read(1) == [0] * sizes[0]
+    members[1].abort()
+    aborting.result()
+
+
+def test_the_stand_in_notices_if_the_queue_omits_its_wait(pool, monkeypatch, capfd):
+    members = [KernelQueue(member.device).add(member) for member in connect_both(pool)]
+    monkeypatch.setattr(torch.cuda.Stream, "wait_stream", lambda *_: None)
+    # A race between the same two lines is reported once, so each of the test's cases has its own.
+    is_blocking = os.environ["TORCH_NCCL_USE_COMM_NONBLOCKING"] == "0"
+    write = torch.Tensor.zero_ if is_blocking else torch.Tensor.neg_
+    tensors = [torch.ones(4, device=device) for device in DEVICES]
+    for device in DEVICES:
+        torch.cuda.synchronize(device)
+    reductions = [
+        member.all_reduce(write(tensor), 600)
+        for member, tensor in zip(members, tensors, strict=True)
+    ]
+    for reduction in reductions:
+        reduction.wait(lambda: False)
+    abort_both(pool, members)
+    (fault,) = stand_in.take_faults()
+    assert "Race between streams: ncclAllReduce reads memory that" in fault
+    assert "Race between streams" in capfd.readouterr().err
 
 
 def test_an_aborted_membership_leaves_no_tensors_and_no_threads(pool):

@@ -1,4 +1,4 @@
-"""A GPU that is too small or shared, and a worker that freezes inside a collective."""
+"""A GPU that is too small or shared, and a worker that is lost inside a collective."""
 
 import os
 import shlex
@@ -8,7 +8,8 @@ import torch
 
 from tests.cuda.commands import ON_CUDA
 from tests.cuda.job import NEVER, Job
-from tests.cuda.test_training import TRAININGS, list_warnings
+from tests.cuda.test_training import TRAININGS, assert_own_gpus, list_warnings
+from tests.launcher.supervised import is_running
 
 pytestmark = ON_CUDA
 DDP = TRAININGS["ddp"]
@@ -54,6 +55,62 @@ def test_the_others_abort_and_go_on_without_a_frozen_worker(tmp_path):
     # A ported script still runs under torchrun, on torch's own NCCL group.
     undisturbed.run_torchrun(2, "--batch 12")
     torch.testing.assert_close(job.read_weights(), undisturbed.read_weights(), atol=1e-5, rtol=0)
+
+
+# It fails on gradients that are not finite, as many scripts do.
+CHECKED_CLIP = ("model.parameters(), 0.5)", "model.parameters(), 0.5, error_if_nonfinite=True)")
+WAIT_IN_BACKWARD = """
+fleet = shoal.init(model, optimizer, sync=shoal.sync.AllReduce(bucket_bytes=1024))
+classifier[0][0].weight.register_hook(lambda _: torch.cuda.synchronize())
+"""
+
+
+def test_survivors_that_wait_for_their_device_abort_on_their_own_gpus(tmp_path):
+    """Their monitors have many turns before the peer counts as lost, and one poll would block them."""
+    edits = [*DDP.edits, ("fleet = shoal.init(model, optimizer)\n", WAIT_IN_BACKWARD), CHECKED_CLIP]
+    job = Job(tmp_path, "ddp", edits)
+    job.hold(5)
+    with job.launch(3, shlex.split(DDP.command)):
+        first, frozen, last = (worker["pid"] for worker in job.step_until_size(3))
+        job.wait_until_held(3)
+        os.kill(frozen, signal.SIGSTOP)
+        job.step_until(lambda: "is not responding" in job.output, "the aborts")
+        os.kill(frozen, signal.SIGKILL)
+        workers = job.step_until_size(3, without=frozen)
+        assert {first, last} < {worker["pid"] for worker in workers}
+        assert_own_gpus(workers)
+        job.hold(NEVER)
+
+
+LOSS = "        torch.nn.functional.cross_entropy(model(x.to(device)), y.to(device)).backward()\n"
+CHECKED_LOSS = """\
+        loss = torch.nn.functional.cross_entropy(model(x.to(device)), y.to(device))
+        assert loss.isfinite()
+        loss.backward()
+"""
+DIE_BEFORE_GATHER = """
+def die(*_):
+    if os.environ["SHOAL_WORKER"] == "w3" and fleet.step_count == 3:
+        os.kill(os.getpid(), 9)
+
+model[1].register_forward_pre_hook(die, prepend=True)
+optimizer = task"""
+
+
+def test_a_sharded_survivor_sees_no_garbage_and_stays_on_its_gpu(tmp_path):
+    training = TRAININGS["fsdp2"]
+    edits = [*training.edits, (LOSS, CHECKED_LOSS), ("\noptimizer = task", DIE_BEFORE_GATHER)]
+    job = Job(tmp_path, "fsdp2", [*edits, CHECKED_CLIP])
+    job.hold(2)
+    with job.launch(4, shlex.split(training.command)):
+        first, second, _, killed = (worker["pid"] for worker in job.wait_until_held(4))
+        job.step_until(lambda: not is_running(killed), "the kill")
+        workers = job.step_until_size(4, without=killed)
+        # The third is a spare meanwhile, which may start again.
+        assert {first, second} < {worker["pid"] for worker in workers}
+        assert_own_gpus(workers)
+        job.hold(NEVER)
+    assert "Traceback" not in "".join(path.read_text() for path in job.run_dir.glob("logs/*.log"))
 
 
 def test_a_script_that_chooses_other_gpus_is_told_how_to_keep_them(tmp_path):

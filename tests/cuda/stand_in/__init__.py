@@ -10,8 +10,12 @@ These variables describe the machine:
 - ``CUDA_STAND_IN_MEMORY_BYTES``: what one process can allocate on each. The default is 16 GiB.
 - ``CUDA_STAND_IN_MACHINE``: a number from 0 to 7. Machines with different ones have different GPUs.
 - ``CUDA_STAND_IN_REMOTE_ERRORS``: with 1, NCCL reports a dead peer, as it may over a network.
+
+A *fault* is a race between streams, or a call that ends its process, such as a second abort of a communicator.
+Each is printed, and appended to the file that ``CUDA_STAND_IN_FAULTS`` names. ``plugin.py`` fails the test.
 """
 
+import contextlib
 import ctypes
 import functools
 import hashlib
@@ -22,6 +26,7 @@ import sysconfig
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 SOURCE = Path(__file__).parent
 STARTUP = SOURCE.parents[1] / "startup"
@@ -75,6 +80,25 @@ def create_environment(gpus, **variables):
     return environment | {name: str(value) for name, value in variables.items()}
 
 
+@contextlib.contextmanager
+def collect_faults():
+    """Keep the faults of this process, and of those that it starts in the block, for :func:`take_faults`."""
+    with (
+        tempfile.NamedTemporaryFile(prefix="cuda-stand-in-faults-") as file,
+        mock.patch.dict(os.environ, CUDA_STAND_IN_FAULTS=file.name),
+    ):
+        yield
+
+
+def take_faults():
+    """Return the faults since the last call. A process reports a race between the same two lines once."""
+    with open(os.environ["CUDA_STAND_IN_FAULTS"], "r+") as file:
+        faults = file.read().splitlines()
+        if faults:
+            file.truncate(0)
+    return faults
+
+
 class Counts(NamedTuple):
     """What all threads of this process have asked of its GPUs.
 
@@ -96,6 +120,11 @@ def read_counts():
     values = (ctypes.c_long * len(Counts._fields))()
     ctypes.CDLL(None).stand_in_read_counts(values)
     return Counts(*values)
+
+
+def is_waiting_for_device(index):
+    """Return whether a thread of this process waits for the whole device, so that polls block."""
+    return ctypes.CDLL(None).stand_in_count_device_waits(index) > 0
 
 
 def count_communicators():

@@ -148,7 +148,7 @@ Operations list_earlier(cudaStream_t stream) {
   return group_starts.emplace_back(stream, list_operations(stream)).second;
 }
 
-ncclResult_t check_launch(const char* call, ncclComm* comm, cudaStream_t stream, std::vector<Buffer> buffers) {
+ncclResult_t check_launch(const char* call, ncclComm* comm, cudaStream_t stream, Buffer input, Buffer output) {
   comm->check_use(call);
   if (comm->is_aborted) return report(ncclInvalidUsage, "%s: the communicator was revoked", call);
   if (comm->state == ncclInProgress) return report(ncclInvalidArgument, "%s: the communicator is not ready", call);
@@ -157,11 +157,14 @@ ncclResult_t check_launch(const char* call, ncclComm* comm, cudaStream_t stream,
   if (stream && find_stream_device(stream) != comm->device) {
     return report(ncclUnhandledCudaError, "%s: the stream is on another device", call);
   }
-  for (auto [address, bytes] : buffers) {
+  for (auto [address, bytes] : {input, output}) {
     if (bytes && find_device(address) != comm->device) {
       return report(ncclInvalidArgument, "%s: a buffer is not on device %d", call, comm->device);
     }
   }
+  int number = find_stream_number(stream, comm->device);
+  check_access(number, input.address, input.bytes, Access::READ, call);
+  check_access(number, output.address, output.bytes, Access::WRITE, call);
   return ncclSuccess;
 }
 
@@ -176,7 +179,7 @@ void launch_after(std::shared_ptr<Operation>& previous, ncclComm* comm, cudaStre
 
 ncclResult_t launch_collective(const char* name, int variant, Buffer input, Buffer output, size_t count, ncclComm* comm,
                                cudaStream_t stream, std::function<bool(const Kernel&)> run) {
-  if (ncclResult_t error = check_launch(name, comm, stream, {input, output})) return error;
+  if (ncclResult_t error = check_launch(name, comm, stream, input, output)) return error;
   // NCCL_RUNTIME_CONNECT: by default the first collective connects the ranks, and so waits for them on the host.
   if (!std::exchange(comm->has_connected_transports, true) && read_setting("NCCL_RUNTIME_CONNECT", 1)) {
     if (comm->is_blocking && !comm->meet_on_host()) return report(ncclInternalError, "The communicator was aborted");
@@ -185,7 +188,7 @@ ncclResult_t launch_collective(const char* name, int variant, Buffer input, Buff
   Kernel kernel = {comm, ++comm->launched_collectives, call};
   launch_after(comm->last_collective, comm, stream, [=] {
     usleep(DELAY_MICROSECONDS);
-    if (!run(kernel) && output.bytes) memset(to_host_address(output.address), 0x71, output.bytes);
+    if (!run(kernel)) fill_with_garbage(to_host_address(output.address), output.bytes);
   });
   return ncclSuccess;
 }
@@ -304,7 +307,7 @@ ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root
 ncclResult_t ncclSend(const void* send, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
                       cudaStream_t stream) {
   size_t bytes = count_bytes(count, type);
-  if (ncclResult_t error = check_launch(__func__, comm, stream, {{send, bytes}})) return error;
+  if (ncclResult_t error = check_launch(__func__, comm, stream, {send, bytes}, {})) return error;
   launch_after(comm->last_send[peer], comm, stream, [=] {
     for (size_t offset = 0; offset < bytes; offset += SLOT_BYTES) {
       memcpy(comm->own().messages[peer], to_host_address(send) + offset, std::min(SLOT_BYTES, bytes - offset));
@@ -319,7 +322,7 @@ ncclResult_t ncclSend(const void* send, size_t count, ncclDataType_t type, int p
 ncclResult_t ncclRecv(void* receive, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
                       cudaStream_t stream) {
   size_t bytes = count_bytes(count, type);
-  if (ncclResult_t error = check_launch(__func__, comm, stream, {{receive, bytes}})) return error;
+  if (ncclResult_t error = check_launch(__func__, comm, stream, {}, {receive, bytes})) return error;
   launch_after(comm->last_receive[peer], comm, stream, [=] {
     RankState& sender = comm->peer(peer);
     for (size_t offset = 0; offset < bytes; offset += SLOT_BYTES) {

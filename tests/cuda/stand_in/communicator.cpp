@@ -3,7 +3,8 @@
 // - "Creating a Communicator": creation waits for all ranks, and a GPU cannot be two of them.
 // - "Fault Tolerance": a blocking creation waits for a missing rank forever. A non-blocking one can be aborted.
 // - ncclCommAbort "frees resources", which waits for the device, and "all active ranks are required to call"
-//   it. So it returns once the device is idle and every running peer has left too.
+//   it. So it returns once the device is idle and every running peer has left too. It ends by
+//   selecting the caller's device again (NCCL's src/group.cc), which creates a context there.
 // - A dead peer goes unreported, as between the GPUs of one machine. With CUDA_STAND_IN_REMOTE_ERRORS=1 it is an
 //   asynchronous error, as over a network. In both cases its peers' kernels never complete.
 #include "communicator.h"
@@ -118,6 +119,11 @@ ncclResult_t create(ncclComm_t* result, int size, ncclUniqueId unique_id, int ra
   open_communicators++;
   *result = comm;
   return is_blocking ? ncclSuccess : ncclInProgress;
+}
+
+void begin_freeing(ncclComm* comm, const char* call) {
+  comm->check_use(call);
+  if (comm->is_being_freed.exchange(true)) fail("%s got a communicator that another thread is freeing.", call);
 }
 
 void stop_kernels(ncclComm* comm) {
@@ -247,10 +253,11 @@ ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
 
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
-  comm->check_use(__func__);
+  begin_freeing(comm, __func__);
   stop_kernels(comm);
   wait_until_idle(comm->device);
   leave(comm);
+  create_context(current_device());  // What NCCL frees and returns on a failed GPU is not modelled.
   return ncclSuccess;
 }
 
@@ -262,7 +269,8 @@ ncclResult_t ncclCommFinalize(ncclComm_t comm) {
 
 ncclResult_t ncclCommDestroy(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
-  ncclCommFinalize(comm);
+  begin_freeing(comm, __func__);
+  comm->wait_for_kernels();
   leave(comm);
   return ncclSuccess;
 }

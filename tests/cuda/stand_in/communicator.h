@@ -56,6 +56,7 @@ struct ncclComm {
   bool has_connected_transports = false;
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> is_aborted{false};
+  std::atomic<bool> is_being_freed{false};
   std::atomic<bool> is_freed{false};
   std::atomic<long> launched_collectives{0};
 

@@ -3,6 +3,7 @@
 
 #include <atomic>
 #include <cstdint>
+#include <cstdio>
 #include <cstring>
 #include <utility>
 
@@ -87,6 +88,17 @@ int nvmlInit_v2() { return 0; }
 
 int nvmlDeviceGetCount_v2(unsigned* count) {
   *count = read_setting("CUDA_STAND_IN_GPUS", 0);
+  return 0;
+}
+
+// With UUIDs in CUDA_VISIBLE_DEVICES, torch asks for those of all GPUs. A handle is a GPU's index plus one.
+int nvmlDeviceGetHandleByIndex_v2(unsigned index, intptr_t* device) {
+  *device = index + 1;
+  return 0;
+}
+
+int nvmlDeviceGetUUID(intptr_t device, char* uuid, unsigned length) {
+  snprintf(uuid, length, "%s", format_uuid(device - 1).c_str());
   return 0;
 }
 

@@ -2,10 +2,12 @@
 
 A launch returns once the kernel has run, so it blocks until the stream's earlier collectives have ended.
 torch's own code still allocates, makes views, and copies between the host and a device.
+Each launch tells ``races.cpp`` what it has read and written.
 """
 
 import ctypes
 import functools
+import os
 import sys
 import threading
 import warnings
@@ -34,9 +36,19 @@ SHARED_OPERATORS = ["aten::convolution", "aten::convolution_backward"]
 INDEXING_OPERATORS = {"index", "_index_put_impl_"}
 DEVICE_BIT = 1 << 60
 CPU = torch.device("cpu")
+LIBRARY_PATHS = (os.path.dirname(torch.__file__) + os.sep, __file__)
 
 _begin_kernel = ctypes.CDLL(None).stand_in_begin_kernel
 _begin_kernel.argtypes = [ctypes.c_void_p, ctypes.c_int]
+_check_access = ctypes.PyDLL(None).stand_in_check_access
+_check_access.argtypes = [
+    ctypes.c_void_p,
+    ctypes.c_int,
+    ctypes.c_void_p,
+    ctypes.c_size_t,
+    ctypes.c_bool,
+    ctypes.c_char_p,
+]
 _generator_lock = threading.Lock()
 _library = torch.library.Library("aten", "IMPL")
 _own_copy = torch.library.get_kernel("aten::copy_", "CUDA")
@@ -58,6 +70,46 @@ def begin_kernel(device):
     stream = torch._C._cuda_getCurrentRawStream(device.index)
     if error := _begin_kernel(stream, device.index):
         raise torch.AcceleratorError(f"CUDA error: {torch.cuda.CudaError(error)}")
+
+
+def describe_launch(name):
+    """Name an operator, and the innermost line outside torch that has called it."""
+    frame = sys._getframe()
+    while frame is not None and frame.f_code.co_filename.startswith(LIBRARY_PATHS):
+        frame = frame.f_back
+    if frame is None:  # autograd's own thread
+        return name
+    return f"{name} at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
+def check_accesses(name, reads, writes):
+    """Report any race of a kernel that uses these tensors on the current streams."""
+    description = describe_launch(name).encode()
+    for tensors, is_write in (reads, False), (writes, True):
+        for tensor in tensors:
+            if tensor.layout != torch.strided or not tensor.numel():
+                continue
+            steps = zip(tensor.shape, tensor.stride(), strict=True)
+            span_bytes = (1 + sum((size - 1) * stride for size, stride in steps)) * tensor.itemsize
+            device = tensor.get_device()
+            stream = torch._C._cuda_getCurrentRawStream(device)
+            _check_access(stream, device, tensor.data_ptr(), span_bytes, is_write, description)
+
+
+def list_device_tensors(value):
+    if isinstance(value, list | tuple):
+        return [tensor for item in value for tensor in list_device_tensors(item)]
+    return [value] if isinstance(value, torch.Tensor) and value.is_cuda else []
+
+
+@functools.cache
+def list_written_arguments(operator):
+    """Return the position and the name of each."""
+    return [
+        (index, argument.name)
+        for index, argument in enumerate(operator._schema.arguments)
+        if argument.alias_info and argument.alias_info.is_write
+    ]
 
 
 @functools.cache
@@ -123,8 +175,6 @@ class Launch:
                 f"Expected all tensors to be on the same device, but found {found} in {self.operator}"
             )
         (device,) = self.devices
-        if self.waits_for_result(args):
-            torch.cuda.current_stream(device).synchronize()
         begin_kernel(device)
 
         operator = functools.partial(self.find_host_kernel(args), *host_args)
@@ -136,7 +186,17 @@ class Launch:
         for view, tensor in self.originals.values():
             if view.shape != tensor.shape:  # The kernel has resized an empty `out` argument.
                 view_on_host(tensor.resize_(view.shape)).copy_(view)
-        return self.to_device(result, device)
+        result = self.to_device(result, device)
+
+        written = [
+            args[index] if index < len(args) else kwargs.get(name)
+            for index, name in list_written_arguments(self.operator)
+        ]
+        read = [tensor for _, tensor in self.originals.values()]
+        check_accesses(self.name, read, list_device_tensors([written, result]))
+        if self.waits_for_result(args):
+            torch.cuda.current_stream(device).synchronize()
+        return result
 
     def find_host_kernel(self, args):
         if self.name in HOST_KERNELS:
@@ -208,6 +268,7 @@ def copy(target, source, non_blocking=False):
     begin_kernel(source.device)
     begin_kernel(target.device)
     view_on_host(target).copy_(view_on_host(source))
+    check_accesses("copy_", [source], [target])
     return target
 
 

@@ -4,8 +4,11 @@
 // - New memory holds garbage, and the host cannot dereference a device address.
 // - An asynchronous copy reaches pinned memory only when the host has waited for it, or has polled it.
 // - cudaFree waits for all work on the device.
+// - A poll blocks while another thread waits for the whole device, as torch has seen (pytorch/pytorch#101463).
+// - The first poll of an event fails unless the host has waited for it, so no program can count on being fast.
 #include "runtime.h"
 
+#include <fcntl.h>
 #include <signal.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -17,6 +20,7 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <deque>
 #include <map>
 #include <mutex>
 #include <sstream>
@@ -39,7 +43,20 @@ struct Block {
 
 struct Stream {
   int device;
+  int number;
   Operations operations;
+};
+
+// All that a stream had queued at some moment.
+struct Position {
+  int device;
+  Operations operations;
+  Clock clock;
+};
+
+struct Event {
+  Position position;
+  bool was_polled = false;
 };
 
 // The order is that of `Counts` in __init__.py.
@@ -51,9 +68,15 @@ struct Counts {
 std::mutex& mutex = *new std::mutex;
 std::condition_variable& operation_ended = *new std::condition_variable;
 std::map<char*, Block>& blocks = *new std::map<char*, Block>;
-Stream* const default_streams = new Stream[MAX_DEVICES]();
+// The first are the devices' default streams.
+std::deque<Stream>& streams = *[] {
+  auto* all = new std::deque<Stream>;
+  for (int device = 0; device < MAX_DEVICES; device++) all->push_back({device, device, {}});
+  return all;
+}();
 
 size_t allocated_bytes[MAX_DEVICES];
+int device_waits[MAX_DEVICES];
 Counts counts;
 std::atomic<int> context_mask;
 std::atomic<pid_t> driver_process;
@@ -70,6 +93,20 @@ cudaError_t record_error(cudaError_t error) {
 #define CHECK(call) \
   if (cudaError_t error = (call)) return record_error(error)
 
+// An entry is an index, or as much of a UUID as tells it from the others. Returns -1 if it names no device.
+int find_gpu(const std::string& entry, int installed) {
+  if (!entry.starts_with("GPU-")) {
+    char* end;
+    long gpu = strtol(entry.c_str(), &end, 10);
+    return end != entry.c_str() && gpu >= 0 && gpu < installed ? gpu : -1;
+  }
+  std::vector<int> matches;
+  for (int gpu = 0; gpu < installed; gpu++) {
+    if (format_uuid(gpu).starts_with(entry)) matches.push_back(gpu);
+  }
+  return matches.size() == 1 ? matches[0] : -1;
+}
+
 // "Device Enumeration": the list ends at the first entry that names no device.
 std::vector<int> list_visible_gpus() {
   int installed = read_setting("CUDA_STAND_IN_GPUS", 0);
@@ -81,9 +118,8 @@ std::vector<int> list_visible_gpus() {
   }
   std::istringstream entries(visible);
   for (std::string entry; std::getline(entries, entry, ',');) {
-    char* end;
-    long gpu = strtol(entry.c_str(), &end, 10);
-    if (end == entry.c_str() || gpu < 0 || gpu >= installed) break;
+    int gpu = find_gpu(entry, installed);
+    if (gpu < 0) break;
     gpus.push_back(gpu);
   }
   return gpus;
@@ -95,17 +131,16 @@ const std::vector<int>& visible_gpus() {
   return gpus;
 }
 
+// It differs between machines, and is one less than the first byte of the GPU's UUID.
+int number_gpu(int gpu) { return read_setting("CUDA_STAND_IN_MACHINE", 0) * MAX_DEVICES + gpu; }
+
 size_t total_bytes() { return read_setting("CUDA_STAND_IN_MEMORY_BYTES", 16l << 30); }
 
-Stream& find_stream(cudaStream_t handle) {
-  if (handle && handle != cudaStreamLegacy && handle != cudaStreamPerThread) {
-    return *reinterpret_cast<Stream*>(handle);
-  }
-  default_streams[current_device()].device = current_device();
-  return default_streams[current_device()];
+// The caller holds the mutex.
+Stream& find_stream(cudaStream_t handle, int device = current_device()) {
+  bool is_default = !handle || handle == cudaStreamLegacy || handle == cudaStreamPerThread;
+  return is_default ? streams[device] : *reinterpret_cast<Stream*>(handle);
 }
-
-std::vector<Stream*>& created_streams = *new std::vector<Stream*>;
 
 bool are_done(const Operations& operations) {
   return std::all_of(operations.begin(), operations.end(), [](auto& one) { return one->is_done; });
@@ -117,15 +152,27 @@ Operations& drop_finished(Operations& operations) {
   return operations;
 }
 
-Operations list_device_operations(int device) {
-  std::lock_guard lock(mutex);
-  Operations all = drop_finished(default_streams[device].operations);
-  for (Stream* stream : created_streams) {
-    if (stream->device != device) continue;
-    Operations& queued = drop_finished(stream->operations);
-    all.insert(all.end(), queued.begin(), queued.end());
+Position read_position(cudaStream_t stream) {
+  return {find_stream_device(stream), list_operations(stream), read_clock(find_stream_number(stream))};
+}
+
+// Returns the operations for which it has waited.
+Operations wait_for_device(int device) {
+  std::unique_lock lock(mutex);
+  Operations operations;
+  std::vector<Clock> clocks;
+  for (Stream& stream : streams) {
+    if (stream.device != device) continue;
+    Operations& queued = drop_finished(stream.operations);
+    operations.insert(operations.end(), queued.begin(), queued.end());
+    clocks.push_back(read_clock(stream.number));
   }
-  return all;
+  device_waits[device]++;
+  operation_ended.wait(lock, [&] { return are_done(operations); });
+  device_waits[device]--;
+  operation_ended.notify_all();
+  for (Clock& clock : clocks) order_host_after(clock);
+  return operations;
 }
 
 void deliver(const Operations& operations) {
@@ -135,22 +182,29 @@ void deliver(const Operations& operations) {
   }
 }
 
-cudaError_t synchronize(const Operations& operations) {
+void count_wait() {
   if (!std::exchange(has_waited_for_copy, false)) counts.waits++;
-  wait_until_done(operations);
-  deliver(operations);
+}
+
+cudaError_t synchronize(const Position& position) {
+  count_wait();
+  wait_until_done(position.operations);
+  order_host_after(position.clock);
+  deliver(position.operations);
   CHECK(lasting_error);
   return cudaSuccess;
 }
 
-cudaError_t query(const Operations& operations) {
+cudaError_t query(const Position& position, bool is_early = false) {
   CHECK(lasting_error);
   counts.polls++;
   {
-    std::lock_guard lock(mutex);
-    if (!are_done(operations)) return cudaErrorNotReady;
+    std::unique_lock lock(mutex);
+    operation_ended.wait(lock, [&] { return !device_waits[position.device]; });
+    if (is_early || !are_done(position.operations)) return cudaErrorNotReady;
   }
-  deliver(operations);
+  order_host_after(position.clock);
+  deliver(position.operations);
   return cudaSuccess;
 }
 
@@ -186,7 +240,7 @@ cudaError_t allocate(void** address, size_t bytes, int device) {
   }
   void* memory = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (memory == MAP_FAILED) return record_error(cudaErrorMemoryAllocation);
-  memset(memory, 0x71, bytes);
+  fill_with_garbage(static_cast<char*>(memory), bytes);
   if (device != HOST) {
     allocated_bytes[device] += bytes;
     memory = reinterpret_cast<void*>(reinterpret_cast<uintptr_t>(memory) | DEVICE_BIT);
@@ -229,7 +283,7 @@ void copy_to_host(char* target, const char* source, size_t bytes, cudaStream_t s
   counts.copies_to_host++;
   counts.bytes_to_host += bytes;
   if (!find_block(target)) {  // A copy to pageable memory returns once it is complete.
-    synchronize(list_operations(stream));
+    synchronize(read_position(stream));
     memcpy(target, source, bytes);
     has_waited_for_copy = true;
     return;
@@ -242,6 +296,17 @@ void copy_to_host(char* target, const char* source, size_t bytes, cudaStream_t s
   if (!std::count(queued.begin(), queued.end(), copy)) queued.push_back(copy);
 }
 
+void write_fault(const char* format, va_list arguments) {
+  char text[1024];
+  vsnprintf(text, sizeof text, format, arguments);
+  fprintf(stderr, "CUDA stand-in: %s\n", text);
+  if (const char* path = getenv("CUDA_STAND_IN_FAULTS")) {
+    int file = open(path, O_WRONLY | O_APPEND | O_CLOEXEC);
+    dprintf(file, "Process %d: %s\n", getpid(), text);
+    close(file);
+  }
+}
+
 }  // namespace
 
 long read_setting(const char* name, long fallback) {
@@ -249,12 +314,17 @@ long read_setting(const char* name, long fallback) {
   return value ? atol(value) : fallback;
 }
 
+void report_fault(const char* format, ...) {
+  va_list arguments;
+  va_start(arguments, format);
+  write_fault(format, arguments);
+  va_end(arguments);
+}
+
 void fail(const char* format, ...) {
   va_list arguments;
   va_start(arguments, format);
-  fputs("CUDA stand-in: ", stderr);
-  vfprintf(stderr, format, arguments);
-  fputc('\n', stderr);
+  write_fault(format, arguments);
   abort();
 }
 
@@ -288,8 +358,12 @@ int& current_device() {
   return device;
 }
 
-int identify_gpu(int device) {
-  return read_setting("CUDA_STAND_IN_MACHINE", 0) * MAX_DEVICES + visible_gpus()[device];
+int identify_gpu(int device) { return number_gpu(visible_gpus()[device]); }
+
+std::string format_uuid(int gpu) {
+  char text[48];
+  snprintf(text, sizeof text, "GPU-%02x000000-0000-0000-0000-000000000000", 1 + number_gpu(gpu));
+  return text;
 }
 
 int find_device(const void* address) {
@@ -301,7 +375,23 @@ char* to_host_address(const void* address) {
   return reinterpret_cast<char*>(reinterpret_cast<uintptr_t>(address) & ~DEVICE_BIT);
 }
 
-int find_stream_device(cudaStream_t stream) { return find_stream(stream).device; }
+// Bytes of 0xff are NaN, which even a saturating function passes on. Those of 0x71 are a large finite number,
+// which passes a test for NaN. They alternate after the width of the widest type.
+void fill_with_garbage(char* memory, size_t bytes) {
+  size_t filled = std::min<size_t>(bytes, 16);
+  for (size_t index = 0; index < filled; index++) memory[index] = index < 8 ? 0xff : 0x71;
+  for (; filled < bytes; filled *= 2) memcpy(memory + filled, memory, std::min(filled, bytes - filled));
+}
+
+int find_stream_device(cudaStream_t stream) {
+  std::lock_guard lock(mutex);
+  return find_stream(stream).device;
+}
+
+int find_stream_number(cudaStream_t stream, int device) {
+  std::lock_guard lock(mutex);
+  return find_stream(stream, device).number;
+}
 
 Operations list_operations(cudaStream_t stream) {
   std::lock_guard lock(mutex);
@@ -327,7 +417,7 @@ void wait_until_done(const Operations& operations) {
   operation_ended.wait(lock, [&] { return are_done(operations); });
 }
 
-void wait_until_idle(int device) { wait_until_done(list_device_operations(device)); }
+void wait_until_idle(int device) { wait_for_device(device); }
 
 }  // namespace stand_in
 
@@ -345,6 +435,16 @@ cudaError_t stand_in_begin_kernel(cudaStream_t stream, int device) {
   has_waited_for_copy = false;
   wait_until_done(earlier);
   return create_context(device);
+}
+
+void stand_in_check_access(cudaStream_t stream, int device, const void* address, size_t bytes, bool is_write,
+                           const char* name) {
+  check_access(find_stream_number(stream, device), address, bytes, is_write ? Access::WRITE : Access::READ, name);
+}
+
+int stand_in_count_device_waits(int device) {
+  std::lock_guard lock(mutex);
+  return device_waits[device];
 }
 
 void stand_in_read_counts(long* values) {
@@ -430,7 +530,10 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
 
 cudaError_t cudaDeviceSynchronize() {
   CHECK(create_context(current_device()));
-  return synchronize(list_device_operations(current_device()));
+  count_wait();
+  deliver(wait_for_device(current_device()));
+  CHECK(lasting_error);
+  return cudaSuccess;
 }
 
 // Memory.
@@ -479,6 +582,8 @@ cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cuda
   has_waited_for_copy = false;
   bool is_to_device = find_device(target) != HOST;
   bool is_from_device = find_device(source) != HOST;
+  check_access(find_stream_number(stream), source, bytes, Access::READ, __func__);
+  check_access(find_stream_number(stream), target, bytes, Access::WRITE, __func__);
   char* to = to_host_address(target);
   char* from = to_host_address(source);
   if (is_to_device && is_from_device) {
@@ -505,6 +610,7 @@ cudaError_t cudaMemcpyPeerAsync(void* target, int, const void* source, int, size
 
 cudaError_t cudaMemsetAsync(void* target, int value, size_t bytes, cudaStream_t stream) {
   CHECK(create_context(current_device()));
+  check_access(find_stream_number(stream), target, bytes, Access::WRITE, __func__);
   enqueue(stream, [=] { memset(to_host_address(target), value, bytes); });
   return cudaSuccess;
 }
@@ -514,8 +620,8 @@ cudaError_t cudaMemsetAsync(void* target, int value, size_t bytes, cudaStream_t 
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* handle, unsigned, int) {
   CHECK(create_context(current_device()));
   std::lock_guard lock(mutex);
-  created_streams.push_back(new Stream{current_device(), {}});
-  *handle = reinterpret_cast<cudaStream_t>(created_streams.back());
+  streams.push_back({current_device(), static_cast<int>(streams.size()), {}});
+  *handle = reinterpret_cast<cudaStream_t>(&streams.back());
   return cudaSuccess;
 }
 
@@ -530,12 +636,12 @@ cudaError_t cudaStreamGetPriority(cudaStream_t, int* priority) {
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   CHECK(create_context(find_stream_device(stream)));
-  return synchronize(list_operations(stream));
+  return synchronize(read_position(stream));
 }
 
 cudaError_t cudaStreamQuery(cudaStream_t stream) {
   CHECK(create_context(find_stream_device(stream)));
-  return query(list_operations(stream));
+  return query(read_position(stream));
 }
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
@@ -555,31 +661,31 @@ cudaError_t cudaStreamBeginCapture(cudaStream_t, cudaStreamCaptureMode) {
   return record_error(cudaErrorStreamCaptureUnsupported);
 }
 
-// Events. An event is the list of operations that its stream had when it was recorded.
+// Events. An event is the position of its stream when it was recorded.
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
   CHECK(create_context(current_device()));
-  *event = reinterpret_cast<cudaEvent_t>(new Operations);
+  *event = reinterpret_cast<cudaEvent_t>(new Event{{current_device(), {}, {}}});
   return cudaSuccess;
 }
 
 cudaError_t cudaEventCreate(cudaEvent_t* event) { return cudaEventCreateWithFlags(event, 0); }
 
 cudaError_t cudaEventDestroy(cudaEvent_t event) {
-  delete reinterpret_cast<Operations*>(event);
+  delete reinterpret_cast<Event*>(event);
   return cudaSuccess;
 }
 
-static Operations read_event(cudaEvent_t event) {
+static Position read_event(cudaEvent_t event) {
   std::lock_guard lock(mutex);
-  return *reinterpret_cast<Operations*>(event);
+  return reinterpret_cast<Event*>(event)->position;
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   CHECK(lasting_error);
-  Operations operations = list_operations(stream);
+  Position position = read_position(stream);
   std::lock_guard lock(mutex);
-  *reinterpret_cast<Operations*>(event) = operations;
+  *reinterpret_cast<Event*>(event) = {position};
   return cudaSuccess;
 }
 
@@ -587,7 +693,13 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
   return cudaEventRecord(event, stream);
 }
 
-cudaError_t cudaEventQuery(cudaEvent_t event) { return query(read_event(event)); }
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  std::unique_lock lock(mutex);
+  bool is_first = !std::exchange(reinterpret_cast<Event*>(event)->was_polled, true);
+  lock.unlock();
+  Position position = read_event(event);
+  return query(position, is_first && !is_host_after(position.clock));
+}
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { return synchronize(read_event(event)); }
 
@@ -598,10 +710,11 @@ cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t e
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
   CHECK(lasting_error);
-  Operations awaited = read_event(event);
+  Position awaited = read_event(event);
+  order_stream_after(find_stream_number(stream), awaited.clock);
   std::lock_guard lock(mutex);
   Operations& queued = drop_finished(find_stream(stream).operations);
-  for (auto& operation : drop_finished(awaited)) {
+  for (auto& operation : drop_finished(awaited.operations)) {
     if (!std::count(queued.begin(), queued.end(), operation)) queued.push_back(operation);
   }
   return cudaSuccess;
