@@ -25,12 +25,27 @@ WORKERS = 2
 CASES = ("resnet18/plain", "gpt2/plain", "gpt2/scaler", "gpt2/backward", "gpt2/per_rank")
 """A model and its loop: the script's own ``loss.backward()``, that with fp16 and a ``GradScaler``,
 ``fleet.backward``, or the first with a sum of losses that is registered with ``per_rank=True``."""
+FROZEN_MODELS = ("lora", "qlora", "buffers")
+"""LoRA on a frozen base, whose weights are parameters, bitsandbytes' 4-bit parameters, or buffers."""
 STEPS = {"ordinary": "19", "noise": "18", "replica check": "16"}
 """The step, counted from 0, that stands for each kind. DDP also waits for timers in its first ten."""
 _LAUNCHERS = {
-    "ddp": ["torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"],
+    "ddp": [
+        "torch.distributed.run",
+        "--standalone",
+        "--local-addr",
+        "127.0.0.1",
+        f"--nproc-per-node={WORKERS}",
+    ],
     # A periodic checkpoint would fall into any step.
-    "shoal": ["shoal", "run", "--checkpoint-every", "86400", "--no-report"],
+    "shoal": [
+        "shoal",
+        "run",
+        "--checkpoint-every",
+        "86400",
+        "--no-report",
+        f"--workers={WORKERS}:{WORKERS}",
+    ],
 }
 
 
@@ -40,9 +55,15 @@ def measure(system: str, cases: Sequence[str]) -> dict[str, Any]:
     A case has ``steps``, with the counts by step number, and the peak bytes of ``training`` and of a
     ``checkpoint``.
     """
+    results = _launch(system, "worker.py", cases)
+    return _take_largest([results[f"counts-{rank}"] for rank in range(WORKERS)])
+
+
+def _launch(system: str, script: str, arguments: Sequence[str]) -> dict[str, Any]:
+    """Run a script of this package, and return the JSON files that its workers wrote, by name."""
     with TemporaryDirectory(prefix="shoal-step-cost-") as directory:
-        command = [sys.executable, "-m", *_LAUNCHERS[system], f"--nproc-per-node={WORKERS}"]
-        command += [str(Path(__file__).with_name("worker.py")), system, *cases]
+        command = [sys.executable, "-m", *_LAUNCHERS[system]]
+        command += [str(Path(__file__).with_name(script)), system, *arguments]
         environment = stand_in.create_environment(WORKERS, OMP_NUM_THREADS=1)
         environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
         done = subprocess.run(
@@ -50,8 +71,7 @@ def measure(system: str, cases: Sequence[str]) -> dict[str, Any]:
         )
         if done.returncode:
             raise RuntimeError(f"The {system} job failed.\n{done.stdout}\n{done.stderr}")
-        files = [Path(directory, f"counts-{rank}.json") for rank in range(WORKERS)]
-        return _take_largest([json.loads(file.read_text()) for file in files])
+        return {file.stem: json.loads(file.read_text()) for file in Path(directory).glob("*.json")}
 
 
 def _take_largest(values: list[Any]) -> Any:
@@ -66,3 +86,14 @@ def compare(cases: Sequence[str] = CASES) -> dict[str, Any]:
     ddp = measure("ddp", list(dict.fromkeys(originals.values())))
     ported = measure("shoal", cases)
     return {case: {"ddp": ddp[originals[case]], "shoal": ported[case]} for case in cases}
+
+
+def compare_frozen(model: str) -> dict[str, Any]:
+    """Return the counts of a fine-tuning: under ``ddp``, and of a kill's ``survivor`` and ``joiner``."""
+    ddp = _launch("ddp", "frozen_worker.py", [model])
+    ported = _launch("shoal", "frozen_worker.py", [model])
+    return {
+        "ddp": _take_largest(list(ddp.values())),
+        "survivor": ported["survivor-0"],
+        "joiner": ported["joiner-1"],
+    }

@@ -14,10 +14,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
 
 from benchmarks.step_cost import WORKERS
+from benchmarks.step_cost.models import build, compute_loss
 from tests.cuda import stand_in
 
 LOCAL_BATCH = 2
@@ -44,27 +45,6 @@ def count_gloo_calls() -> Counter[str]:
     for name in _GLOO_METHODS.split():
         setattr(dist.ProcessGroupGloo, name, wrap(name, getattr(dist.ProcessGroupGloo, name)))
     return calls
-
-
-def build(name: str, samples: int) -> tuple[nn.Module, TensorDataset]:
-    torch.manual_seed(0)
-    if name == "resnet18":
-        from torchvision.models import resnet18
-
-        data = TensorDataset(torch.randn(samples, 3, 32, 32), torch.randint(10, (samples,)))
-        return resnet18(num_classes=10), data
-    from transformers import GPT2Config, GPT2LMHeadModel
-
-    sizes = {"n_layer": 2, "n_embd": 256, "n_head": 4, "n_positions": 16, "vocab_size": 8192}
-    config = GPT2Config(**sizes, bos_token_id=0, eos_token_id=0, use_cache=False)
-    tokens = torch.randint(config.vocab_size, (samples, config.n_positions + 1))
-    return GPT2LMHeadModel(config), TensorDataset(tokens[:, :-1].clone(), tokens[:, 1:].clone())
-
-
-def compute_loss(model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-    output = model(x)
-    logits = getattr(output, "logits", output)
-    return nn.functional.cross_entropy(logits.flatten(0, -2), y.flatten())
 
 
 def train(system: str, case: str, gpu: int, gloo_calls: Counter[str]) -> dict[str, Any]:

@@ -1,5 +1,7 @@
 """What a step asks of a GPU, beside DDP under torchrun. ``docs/results.md`` publishes these counts."""
 
+import pytest
+
 from benchmarks import step_cost
 from benchmarks.step_cost import STEPS
 from tests.cuda.commands import ON_CUDA
@@ -32,3 +34,12 @@ def test_what_a_step_costs_beyond_ddps():
         assert result["shoal"]["checkpoint"] < result["shoal"]["training"], case
     # DDP itself needs no wait, so the counts above leave none of shoal's out.
     assert results["resnet18/plain"]["ddp"]["steps"][STEPS["ordinary"]]["waits"] == 0
+
+
+@pytest.mark.parametrize("model", step_cost.FROZEN_MODELS)
+def test_a_frozen_base_is_held_once_through_a_failure(model):
+    result = step_cost.compare_frozen(model)
+    for role in ("survivor", "joiner"):
+        assert result[role]["peak"] <= 1.05 * result["ddp"]["peak"], role
+    # The adapter and its moments have 3.3 MB, and the smallest base has 13 MB.
+    assert result["joiner"]["bytes_to_device"] < 5e6
