@@ -21,6 +21,8 @@ from typing import Any
 from tests.cuda import stand_in
 
 ROOT = Path(__file__).parents[2]
+# `make test-cuda` installs bitsandbytes here.
+_LIBRARIES = Path(sys.prefix, "trl", "site-packages")
 WORKERS = 2
 CASES = ("resnet18/plain", "gpt2/plain", "gpt2/scaler", "gpt2/backward", "gpt2/per_rank")
 """A model and its loop: the script's own ``loss.backward()``, that with fp16 and a ``GradScaler``,
@@ -65,7 +67,7 @@ def _launch(system: str, script: str, arguments: Sequence[str]) -> dict[str, Any
         command = [sys.executable, "-m", *_LAUNCHERS[system]]
         command += [str(Path(__file__).with_name(script)), system, *arguments]
         environment = stand_in.create_environment(WORKERS, OMP_NUM_THREADS=1)
-        environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
+        environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}{os.pathsep}{_LIBRARIES}"
         done = subprocess.run(
             command, cwd=directory, env=environment, capture_output=True, text=True
         )

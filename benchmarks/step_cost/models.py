@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from types import ModuleType
+
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
@@ -39,6 +42,9 @@ def _convert_base(layer: nn.Linear, form: str) -> nn.Module:
         return layer
     if form == "buffers":
         return BufferLinear(layer)
+    # The stand-in cannot run bitsandbytes' CUDA kernels. Without them it uses operators in plain torch.
+    sys.modules["bitsandbytes.backends.cuda.ops"] = ModuleType("ops")
+    torch.compiler.set_stance("force_eager")
     from bitsandbytes.nn import Linear4bit
 
     # The move to the GPU quantizes it.

@@ -41,5 +41,5 @@ def test_a_frozen_base_is_held_once_through_a_failure(model):
     result = step_cost.compare_frozen(model)
     for role in ("survivor", "joiner"):
         assert result[role]["peak"] <= 1.05 * result["ddp"]["peak"], role
-    # The adapter and its moments have 3.3 MB, and the smallest base has 13 MB.
-    assert result["joiner"]["bytes_to_device"] < 5e6
+    # The adapter and its moments, which the joiner gets, have 3.3 MB. The base has 84 MB, or 12 in 4 bits.
+    assert result["survivor"]["bytes_to_host"] < 12e6

@@ -187,7 +187,8 @@ def fingerprint(tensor: Tensor) -> bytes:
         data = data.clone()
     length = len(data) - len(data) % (8 * _ROW_WORDS)
     matrix = data[:length].view(torch.int64).view(-1, _ROW_WORDS)
-    blocks = matrix.split(16 if data.is_cpu else 1024)  # to fit the cache, or to need few kernels
+    # A block fits a CPU's cache. A GPU needs few kernels, and room for only a small part of the tensor.
+    blocks = matrix.split(16 if data.is_cpu else min(max(len(matrix) // 8, 16), 1024))
     weights = _draw_weights().to(data.device)
     columns = data.new_zeros(2 * _ROW_WORDS, dtype=torch.int32)
     rows = []
