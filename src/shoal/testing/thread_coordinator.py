@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal._support.trees import map_tensors
 from shoal.data.randomness import GlobalRandomState
-from shoal.distributed.base import Change, Position, StateHolder
+from shoal.distributed.base import Change, Position, SelectiveHolder, StateHolder
 from shoal.distributed.control.quorum import QuorumRule
 from shoal.distributed.elastic.membership import changes_between
 from shoal.distributed.rank_store import RankStore
@@ -210,7 +210,7 @@ class ThreadCoordinator:
                 holder.bootstrap()
             self._positions[number] = holder.position()
             if self._differ(self.members):
-                self._current.snapshot = holder.snapshot()
+                self._current.snapshot = self._take_snapshot(number, holder)
             self._current.ready.add(number)
             return
         donor = self._current.donor
@@ -220,6 +220,12 @@ class ThreadCoordinator:
         )
         if self._current.snapshot is not None and self._differ((number, donor)):
             holder.restore(map_tensors(Tensor.clone, self._current.snapshot))
+
+    def _take_snapshot(self, donor: int, holder: StateHolder) -> dict[str, Any]:
+        if not isinstance(holder, SelectiveHolder):
+            return holder.snapshot()
+        receivers = [n for n in self.members if self._differ((n, donor))]
+        return holder.snapshot_for([self._positions[n] for n in receivers])
 
     def leave(self, number: int, how: str) -> None:
         """Remove a worker."""

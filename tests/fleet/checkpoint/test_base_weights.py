@@ -93,7 +93,7 @@ def test_members_get_frozen_weights_that_are_no_base():
     """A moving average is as large as the trained weights, and may begin to change at any step."""
     model = build()
     base = declare(model)
-    with base.sending_to_members(1):
+    with base.sending_to_members(1, has_run_body=True):
         assert "0.weight" in omit(model, base)["model"]
 
 
@@ -122,6 +122,7 @@ def test_a_check_in_every_step_finds_a_write(write, found_at):
         if base.list_constant(model.state_dict(), step):
             constant.append(step)
     assert constant == list(range(1, found_at))
+    assert base.found_late == ([] if found_at == 10 else ["0.weight"])
 
 
 def test_a_check_after_a_pause_reads_all_values():
@@ -142,7 +143,18 @@ def test_a_buffer_that_may_be_random_is_stored_until_another_worker_has_loaded_t
         return model, base
 
     first, second = declare_buffers(), declare_buffers()
-    assert list(save(*first)["model"]) == ["features"]
+    assert list(save(*first)["model"]) == ["codes", "features"]
     with first[1].sending_to([second[1].identity]):
         second[1].note_omitted(omit(*first))
     assert save(*first)["model"] == save(*second)["model"] == {}
+
+
+def test_a_parameter_that_is_or_was_trainable_is_no_base():
+    """A sync rule expects those in every state."""
+    model = build()
+    base = BaseWeights(model)
+    model.requires_grad_(False)
+    base.declare()
+    assert list(save(model, base)["base_weights"]) == ["0.weight"]
+    model[0].requires_grad_()
+    assert "base_weights" not in save(model, base)

@@ -60,14 +60,13 @@ def test_no_worker_copies_the_base_in_a_step_for_an_undo_or_for_an_idle_worker(
 
     expected = train(Adapted(form))
     copies, states = zip(*run_workers(workers, work, script), strict=True)
-    # A world of threads cannot tell what a starting worker has, so rank 0 sends its first state whole.
-    assert copies == (1, *[0] * (workers - 1))
+    assert copies == (0,) * workers
     torch.testing.assert_close(states, [expected] * workers)
     assert [each for each in list_warnings(caplog) if "workers get no samples" not in each] == []
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_the_base_is_read_only_in_review_steps(form, monkeypatch):
+def test_without_idle_workers_the_base_is_read_only_in_review_steps(form, monkeypatch):
     steps, reads = [], []
     compute = frozen_watch.compute_digest
 
@@ -79,7 +78,7 @@ def test_the_base_is_read_only_in_review_steps(form, monkeypatch):
         return train(Adapted(form), world, before_forward=lambda f, x: steps.append(f.step_count))
 
     monkeypatch.setattr(frozen_watch, "compute_digest", count)
-    run_workers(3, work)
+    run_workers(2, work)
     assert reads and not {5, 6, 9, 10}.intersection(reads)
 
 
@@ -94,6 +93,34 @@ def test_the_checkpoints_of_a_port_share_one_file_of_the_base(form, tmp_path):
     torch.testing.assert_close(resume(2), train(Adapted(form), epochs=2), rtol=0, atol=0)
     sizes = {p.stat().st_ino: p.stat().st_size for p in tmp_path.glob("checkpoints/*/*")}
     assert BASE_BYTES < sum(sizes.values()) < 1.5 * BASE_BYTES
+
+
+def test_an_idle_worker_gets_a_write_to_one_element_through_data():
+    def work(world):
+        model = Adapted("parameter")
+
+        def write(fleet, x):
+            if fleet.step_count == 10:
+                model.base.data[5, 3] = 7.0
+
+        return float(train(model, world, before_forward=write)["base"][5, 3])
+
+    assert run_workers(3, work) == [7.0] * 3
+
+
+def test_ranks_that_keep_their_buffers_keep_frozen_ones():
+    def work(world):
+        model = Adapted("buffer")
+        model.base.fill_(world.number / WIDTH)
+        optimizer = torch.optim.SGD(model.head.parameters(), lr=0.01)
+        with shoal.init(model, optimizer, world=world) as fleet:
+            fleet._worker_state.give_buffers_to_ranks()  # as `broadcast_buffers=False` does
+            for x in fleet.steps(DATA, local_batch=2, max_steps=4):
+                fleet.backward(model(x))
+                fleet.step()
+        return model.base.unique().tolist()
+
+    assert run_workers(2, work, ThreadScript(failures={2: [1]})) == [[0.0], [1 / WIDTH]]
 
 
 def update(model, first_step, *, through_data):

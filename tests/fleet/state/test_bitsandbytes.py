@@ -72,7 +72,10 @@ def test_a_quantized_base_resumes_and_is_stored_once(bits, tmp_path):
     assert len(files) == 2 * len({file.stat().st_ino for file in files}) > 0
 
 
-def test_a_resume_applies_the_settings_that_the_script_gave_to_one_weight(monkeypatch, tmp_path):
+@pytest.mark.parametrize("kind", [bnb.optim.AdamW8bit, bnb.optim.PagedAdamW8bit])
+def test_a_resume_applies_the_settings_that_the_script_gave_to_one_weight(
+    kind, monkeypatch, tmp_path
+):
     """The optimizer reads them in the first step of each process."""
     manager = bnb.optim.GlobalOptimManager.get_instance()
 
@@ -81,8 +84,10 @@ def test_a_resume_applies_the_settings_that_the_script_gave_to_one_weight(monkey
         monkeypatch.setattr(manager, "index2config", {})
         monkeypatch.setattr(manager, "module_weight_config_triple", [])
         model = build(4)
-        manager.register_module_override(model[1], "weight", {"lr": 0.0})
-        return train(model, epochs=epochs, run_dir=tmp_path, resume=True)[0]
+        manager.register_module_override(model[1], "weight", {"lr": 0.0, "optim_bits": 32})
+        state, optimizer = train(model, epochs=epochs, kind=kind, run_dir=tmp_path, resume=True)
+        assert set(optimizer.state[model[1].weight]) == {"step", "state1", "state2"}
+        return state
 
     resume(1)
     assert torch.equal(resume(2)["1.weight"], build(4)[1].weight)

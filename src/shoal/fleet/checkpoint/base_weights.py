@@ -3,13 +3,13 @@
 The state's ``base_weights`` entry maps each omitted tensor's name to a hash of its values. A worker that
 loads the state keeps its own model's values for these tensors.
 
-| Reader | Has the weights because | Left out |
-|---|---|---|
-| A joiner | Its script has loaded them. It reports their digests before the transfer | If those are equal |
-| A resume | An adapter has declared that every start loads them. A digest that differs is an error | If so |
-| A member, or this worker's undo | All members have had equal weights since they joined | If they are a base |
+- A *joiner's* script has loaded them. It reports their digests first, and gets the weights if those differ.
+- A *resume* has them if an adapter has declared that every start loads them. A digest that differs is then
+  an error.
+- A *member* has had its peers' weights since it joined, and so has this worker in an undo. For them, frozen
+  weights are left out only if they are large enough to be a base.
 
-A tensor that has once been found changed is an ordinary part of every state from then on.
+A tensor that has once been found changed or trainable is an ordinary part of every state from then on.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class BaseWeights:
 
     Attributes:
         identity: Equal on workers that have loaded the same ones. Empty until :meth:`watch`.
+        found_late: The tensors whose change only a review has shown, so that earlier steps may have missed it.
     """
 
     def __init__(
@@ -59,10 +60,12 @@ class BaseWeights:
         self._model = model
         self._list_frozen_buffers = list_frozen_buffers
         self._watches: dict[str, FrozenWatch] = {}
+        self._trained_at_init = {p for p in model.parameters() if p.requires_grad}
+        self._parameters: dict[str, Tensor] = {}
         self._is_watching = False
         self._is_reloaded = False
-        # Floating-point buffers may be drawn at each start, as random features are. Checkpoints hold
-        # them until another process has loaded the same.
+        # A buffer may be drawn at each start, as random features are. Checkpoints hold it until another
+        # process has loaded the same.
         self._unconfirmed: set[str] = set()
         # Chooses what the snapshot that is being taken leaves out.
         self._select: Callable[[Weights], list[str]] | None = None
@@ -70,6 +73,7 @@ class BaseWeights:
         self._checked_step: int | None = None
         self._sample = b""
         self.identity = ""
+        self.found_late: list[str] = []
 
     def watch(self) -> None:
         """Take the digests, unless that has been done. Call this before the worker joins."""
@@ -84,12 +88,14 @@ class BaseWeights:
             return
         state = self._model.state_dict(keep_vars=True)
         for name in list_frozen(self._model, buffers=buffers):
-            if is_large(tensor := state[name]):
+            if is_large(tensor := state[name]) and tensor not in self._trained_at_init:
                 if tensor not in watches:  # Tied weights have several names.
                     watches[tensor] = FrozenWatch(tensor)
                 self._watches[name] = watches[tensor]
-                if tensor in buffers and tensor.is_floating_point():
+                if tensor in buffers:
                     self._unconfirmed.add(name)
+                elif isinstance(tensor, nn.Parameter):
+                    self._parameters[name] = tensor
         digests = sorted((name, watch.digest) for name, watch in self._watches.items())
         self.identity = hashlib.sha256(repr(digests).encode()).hexdigest()
 
@@ -105,9 +111,11 @@ class BaseWeights:
 
     def list_unchanged(self, weights: Weights, *, is_thorough: bool = True) -> list[str]:
         """Name those of the model's ``weights`` that have not changed, and forget the others."""
+        unfrozen = {name for name, parameter in self._parameters.items() if parameter.requires_grad}
         self._watches = {
             name: watch
             for name, watch in self._watches.items()
+            if name not in unfrozen
             if watch.is_unchanged(weights.get(name), is_thorough=is_thorough)
         }
         return list(self._watches)
@@ -127,10 +135,15 @@ class BaseWeights:
             return []
         is_repeated = step == self._checked_step
         is_next = step - 1 == self._checked_step and not is_review_step(step)
-        is_thorough = not (is_repeated or is_next) or self._read_sample(weights) != self._sample
-        names = self.list_unchanged(weights, is_thorough=is_thorough)
+        watched = len(self._watches)
+        is_sample_equal = self._read_sample(weights) == self._sample
+        names = self.list_unchanged(weights, is_thorough=not is_sample_equal)
+        if is_sample_equal and not (is_repeated or is_next):
+            unnoticed, names = names, self.list_unchanged(weights)
+            if self._checked_step == step - 1:
+                self.found_late += sorted(set(unnoticed).difference(names))
         self._checked_step = step
-        if is_thorough:
+        if not is_sample_equal or len(names) < watched:
             self._sample = self._read_sample(weights)
         return names
 
@@ -155,9 +168,20 @@ class BaseWeights:
         self._is_reloaded = False
         return self._omitting(None)
 
-    def sending_to_members(self, step: int) -> AbstractContextManager[None]:
-        """Enclose a snapshot that only workers load which have joined already."""
-        return self._omitting(lambda weights: self.list_constant(weights, step))
+    def sending_to_members(self, step: int, *, has_run_body: bool) -> AbstractContextManager[None]:
+        """Enclose a snapshot that only workers load which have joined already.
+
+        Args:
+            has_run_body: whether the script may have written to the weights since the last such snapshot.
+                All their values are then read, because the readers would never get a write that was missed.
+        """
+
+        def select(weights: Weights) -> list[str]:
+            if has_run_body:
+                self._checked_step = None
+            return self.list_constant(weights, step)
+
+        return self._omitting(select)
 
     def storing(self) -> AbstractContextManager[None]:
         """Enclose a snapshot for a checkpoint."""

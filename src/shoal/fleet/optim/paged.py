@@ -30,6 +30,7 @@ def keeping_pages(optimizer: Any, patch: Patch) -> Iterator[None]:
         yield
     finally:
         undo()
+    optimizer.check_overrides()  # They decide a state's type, and are otherwise read in the first step.
     for group_index, group in enumerate(optimizer.param_groups):
         for index, parameter in enumerate(group["params"]):
             if not (loaded := optimizer.state.pop(parameter, None)):
@@ -38,8 +39,10 @@ def keeping_pages(optimizer: Any, patch: Patch) -> Iterator[None]:
                 optimizer.state[parameter] = allocated[parameter]
             else:
                 optimizer.init_state(group, parameter, group_index, index)
-            state = optimizer.state[parameter]
-            state.update({key: _fill(state.get(key), v, parameter) for key, v in loaded.items()})
+            own = optimizer.state[parameter]
+            optimizer.state[parameter] = {
+                key: _fill(own.get(key), value, parameter) for key, value in loaded.items()
+            }
 
 
 def _fill(own: Any, loaded: Any, parameter: Tensor) -> Any:

@@ -366,9 +366,9 @@ class WorkerState:
         with self.base.sending_to(position.base for position in receivers):
             return self.snapshot()
 
-    def snapshot_for_members(self) -> dict[str, Tree]:
+    def snapshot_for_members(self, *, has_run_body: bool) -> dict[str, Tree]:
         """Copy the state for workers that have joined already, without the base that they all have."""
-        with self.base.sending_to_members(self.progress.step):
+        with self.base.sending_to_members(self.progress.step, has_run_body=has_run_body):
             return self.snapshot()
 
     def view_checkpoint(self) -> dict[str, Tree]:
@@ -484,7 +484,7 @@ class WorkerState:
         """Load a copy of :meth:`save_model_and_moments`. The groups' settings stay."""
         self.executor.reshard()
         state = dtensors.unpack(state)
-        if state["base"]:
+        if state["base"] or self.base.found_late:
             self._warn_if_base_changed(state["base"])
         with self.base.loading(state["model"]):
             self._model.undo(state)
@@ -507,6 +507,14 @@ class WorkerState:
                 changed[0],
                 self.progress.step,
             )
+        if self.base.found_late:
+            logger.warning(
+                "The frozen weight %s has been written through .data. Before shoal found that, it did "
+                "not undo such writes in code that ran twice.%s",
+                self.base.found_late[0],
+                advise("Write to the weight itself, under torch.no_grad()."),
+            )
+            self.base.found_late.clear()
 
     def load_changed_parts(self, states: Mapping[str, Any]) -> None:
         """Load some parts into a worker that is training, and leave those alone that are equal."""
@@ -582,7 +590,7 @@ class WorkerState:
         names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
         with self._keeping_own_buffers():
             self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
-            has_undone = self._model.undo_setup(state, versions)
+            has_undone = self._model.undo_setup(self._put_own_frozen_buffers(state), versions)
         if has_undone:
             # A joiner repeats the set-up of the run's start. A resume may have been given new weights.
             report = logger.warning if self.is_resumed else caveats.info
@@ -623,6 +631,8 @@ class WorkerState:
         # A new worker gets its rank's buffers later, if that rank has existed before.
         has_own_buffers = progress.commits >= 0 or is_initial
         executor.buffers.start_copying(set(state.get("copied_buffers", ())))
+        if has_own_buffers:
+            state = self._put_own_frozen_buffers(state)
         with self._keeping_own_buffers(has_own=has_own_buffers), self.base.loading(state["model"]):
             self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
         known_groups = len(executor.base_lrs)
@@ -704,6 +714,15 @@ class WorkerState:
                     is_undone=False,
                 )
             )
+
+    def _put_own_frozen_buffers(self, state: Any) -> Any:
+        """Keep a load from writing to this rank's frozen buffers, of which there is no copy to restore."""
+        frozen = self.executor.buffers.list_frozen()
+        if not (frozen and self.executor.buffer_sync.are_per_rank):
+            return state
+        entries = self._model.module.state_dict(keep_vars=True).items()
+        own = {name: v for name, v in entries if isinstance(v, torch.Tensor) and v in frozen}
+        return {**state, "model": {**state["model"], **own}}
 
     @contextmanager
     def _keeping_own_buffers(self, *, has_own: bool = True) -> Iterator[None]:

@@ -259,8 +259,8 @@ class ModelBuffers:
         large = list(filter(is_large, buffers))
         self._frozen = {buffers[b]: FrozenWatch(b) for b in large} if is_base(large, model) else {}
         # The values at the start of the step, by slot. A buffer that was frozen is added at the end.
-        self._base = {i: b.detach().clone() for b, i in buffers.items() if i not in self._frozen}
-        # The keys of `_base` on the header's device, once they are not simply all slots in order.
+        self._copies = {i: b.detach().clone() for b, i in buffers.items() if i not in self._frozen}
+        # The keys of `_copies` on the header's device, once they are not simply all slots in order.
         self._positions: Tensor | None = None
         self._is_in_order = not self._frozen
         # Flags stay on the buffers' device, so that the host need not wait for them.
@@ -282,7 +282,7 @@ class ModelBuffers:
 
     def list_copied(self) -> list[str]:
         """Name the buffers that are not frozen."""
-        return [self._names[i] for i in sorted(self._base)]
+        return [self._names[i] for i in sorted(self._copies)]
 
     def start_copying(self, names: Container[str] | None = None) -> None:
         """Treat these buffers, by default all, as ones that change."""
@@ -310,7 +310,7 @@ class ModelBuffers:
                 self._frozen[i] = FrozenWatch(
                     buffer
                 )  # The set-up or a peer has replaced its values.
-        _copy_changed(self._list_base(), self._current())
+        _copy_changed(self._list_copies(), self._current())
         self._edited = None
         self._first_changes.clear()
 
@@ -320,9 +320,9 @@ class ModelBuffers:
         self._changed_in_step.clear()
         self._steps += 1
         self._is_review_due = is_review_step(self._steps)
-        if not self._base:
+        if not self._copies:
             return
-        base, current = self._list_base(), self._current()
+        base, current = self._list_copies(), self._current()
         edited = _find_changed(base, current)
         self._edited = edited if self._edited is None else self._edited.to(edited.device) | edited
         if edited.is_cuda:
@@ -335,7 +335,7 @@ class ModelBuffers:
         """Reset the buffers between the ranks of a virtual world, and end with the first rank's."""
         if first:
             self._first_rank = [buffer.clone() for buffer in self._current()]
-        _copy_changed(self._current(), self._first_rank if last else self._list_base())
+        _copy_changed(self._current(), self._first_rank if last else self._list_copies())
 
     def find_changed(self) -> list[bool]:
         """Return for each buffer whether it has changed since all workers last had the same value."""
@@ -351,14 +351,14 @@ class ModelBuffers:
     def write(self, slots: Tensor) -> None:
         """Write this worker's flags into the zeroed header ``slots``."""
         self._find_first_changes(is_in_step=True)
-        if self._base:
-            flags = slots if self._is_in_order else slots.new_empty(len(self._base))
-            flags.copy_(_find_changed(self._list_base(), self._current()))
+        if self._copies:
+            flags = slots if self._is_in_order else slots.new_empty(len(self._copies))
+            flags.copy_(_find_changed(self._list_copies(), self._current()))
             if self._edited is not None:
                 flags.masked_fill_(self._edited.to(slots.device), _EDITED)
             if not self._is_in_order:
                 if self._positions is None or self._positions.device != slots.device:
-                    self._positions = torch.tensor(list(self._base), device=slots.device)
+                    self._positions = torch.tensor(list(self._copies), device=slots.device)
                 slots[self._positions] = flags
         for i, flag in self._first_changes.items():
             slots[i] = flag
@@ -369,18 +369,18 @@ class ModelBuffers:
         """Adopt rank 0's values of the buffers whose summed header flag is set."""
         if indices := [i for i, count in enumerate(changed) if count]:
             self.start_copying({self._names[i] for i in indices})
-            current = dict(zip(self._base, self._current(), strict=True))
-            started = {i: self._base[i].clone() for i in indices if changed[i] >= _EDITED}
+            current = dict(zip(self._copies, self._current(), strict=True))
+            started = {i: self._copies[i].clone() for i in indices if changed[i] >= _EDITED}
             tensors = [*(current[i] for i in indices), *started.values()]
             broadcast_tensors(tensors, all_reduce, is_source=is_source)
             for i, value in started.items():
                 if not (
-                    self._has_warned or torch.equal(byte_view(value), byte_view(self._base[i]))
+                    self._has_warned or torch.equal(byte_view(value), byte_view(self._copies[i]))
                 ):
                     self._has_warned = True
                     self._warn_about_edit(i)
             for i in indices:
-                self._base[i].copy_(current[i])
+                self._copies[i].copy_(current[i])
             self._edited = None
             self._first_changes.clear()
 
@@ -413,7 +413,7 @@ class ModelBuffers:
                 self._names[min(self._changed_in_step)],
             )
             self._changed_in_step.clear()
-        _copy_changed(self._current(), self._list_base())
+        _copy_changed(self._current(), self._list_copies())
 
     def copy_values(self) -> list[Tensor]:
         return [buffer.clone() for buffer in self._current()]
@@ -455,9 +455,9 @@ class ModelBuffers:
     def _unfreeze(self, index: int) -> None:
         watch = self._frozen.pop(index)
         if (buffer := self._read_like(index, watch)) is None:
-            self._base[index] = torch.zeros(watch.shape, dtype=watch.dtype, device=watch.device)
+            self._copies[index] = torch.zeros(watch.shape, dtype=watch.dtype, device=watch.device)
         else:
-            self._base[index] = buffer.clone()
+            self._copies[index] = buffer.clone()
         self._positions = None
         if self._edited is not None:
             self._edited = torch.cat([self._edited, self._edited.new_zeros(1)])
@@ -473,8 +473,8 @@ class ModelBuffers:
             return None
         return buffer.detach()
 
-    def _list_base(self) -> list[Tensor]:
-        return list(self._base.values())
+    def _list_copies(self) -> list[Tensor]:
+        return list(self._copies.values())
 
     def _list_all(self) -> list[Tensor]:
         """As :meth:`_current`, with the frozen buffers, and in the order of the slots."""
@@ -484,13 +484,13 @@ class ModelBuffers:
                 self._unfreeze(i)
             else:
                 buffers[i] = buffer
-        buffers.update(zip(self._base, self._current(), strict=True))
+        buffers.update(zip(self._copies, self._current(), strict=True))
         return [buffers[i] for i in range(self.slots)]
 
     def _current(self) -> list[Tensor]:
         """Return the live buffers that have a copy, or that copy for any that changed shape or dtype."""
         buffers = []
-        for i, base in self._base.items():
+        for i, base in self._copies.items():
             if (buffer := self._read_like(i, base)) is None:
                 buffer = base
                 if i not in self._reshaped:
