@@ -96,7 +96,8 @@ class KernelQueue:
         An abort can wait for the whole device, and so for another communicator's kernel
         (pytorch/pytorch#119797). Each one therefore has a thread.
         """
-        self._guard.close()
+        with exit_if_stuck(self._device, self._limit_seconds):
+            self._guard.close()  # This waits for an abort that torch has begun by itself.
         with self._abort_lock:
             communicators, self._communicators = self._communicators, []
             if not communicators:
