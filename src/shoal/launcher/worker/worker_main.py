@@ -28,7 +28,7 @@ from shoal._support.stand_ins import on_stand_ins
 from shoal._support.worker_env import worker_env
 from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
 from shoal.integrations import adapt
-from shoal.integrations.transformers_device import use_own_gpu
+from shoal.integrations.transformers_device import load_on_own_gpu, use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.late_imports import LateImports
 from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders
@@ -272,6 +272,7 @@ def prepare() -> None:
     after_import("torch.utils.data", protect_loader_processes)
     after_import("accelerate.state", hide_ranks_from_accelerate)
     after_import("transformers.training_args", use_own_gpu)
+    after_import("transformers.modeling_utils", load_on_own_gpu)
     adapt.watch_imports()
     # These imports are most of a worker's start-up, and a sixth of them is garbage collection.
     for name in ("torch", *TRAINING_MODULES):
