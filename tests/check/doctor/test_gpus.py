@@ -12,8 +12,9 @@ import pytest
 from shoal._support.processes import is_running
 from shoal.check.doctor import gpus
 from shoal.check.doctor.findings import Check, ok
-from shoal.check.doctor.gpu_script import train_undisturbed
+from shoal.check.doctor.gpu_script import build_model, train_undisturbed
 from shoal.cli import main
+from shoal.fleet.checkpoint.frozen import MIN_BYTES
 
 KILL = gpus.Scenario(name="kill", workers=2, killed_rank=1)
 KILLED = {"worker": "w1", "code": -9, "reason": "killed", "signal": "SIGKILL"}
@@ -85,6 +86,12 @@ def test_the_summary_has_what_a_bug_report_needs(machine, capsys, tmp_path, monk
     assert expected <= set(lines)
     assert any("NCCL_P2P_DISABLE=1" in line for line in lines)
     assert lines[-1].startswith(f"The logs are in {next(tmp_path.iterdir())}.")
+
+
+def test_each_shard_of_the_model_has_a_large_frozen_weight():
+    shards = max(scenario.replica_size for scenario in gpus.list_scenarios(8))
+    frozen = [weight for weight in build_model().parameters() if not weight.requires_grad]
+    assert max(weight.nbytes for weight in frozen) // shards > MIN_BYTES
 
 
 def test_a_run_is_refused(capsys):

@@ -23,6 +23,7 @@ import shoal
 GLOBAL_BATCH = 64
 STEPS = 8
 KILL_STEP = 3
+_BASE_WIDTH = 2304
 # A run with a join goes on until it has taken STEPS with all its workers.
 _MAX_STEPS = 100_000
 _PAUSE_SECONDS = 0.25
@@ -36,8 +37,11 @@ def make_samples() -> Tensor:
 
 
 def build_model() -> nn.Module:
+    """Its frozen base is large enough for shoal to treat it as that of a fine-tuning, also in shards."""
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 2)).double()
+    base = nn.Sequential(nn.Linear(8, _BASE_WIDTH), nn.Tanh(), nn.Linear(_BASE_WIDTH, 8))
+    base.requires_grad_(False)
+    return nn.Sequential(base, nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 2)).double()
 
 
 def build_optimizer(model: nn.Module) -> torch.optim.Optimizer:
