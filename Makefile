@@ -142,9 +142,9 @@ $(CUDA_VENV)/.installed: pyproject.toml constraints.txt | $(STAMP)
 		pytest pytest-timeout pytest-xdist hypothesis
 	touch $@
 
-$(CUDA_VENV)/trl/site-packages: tests/frameworks/requirements-trl.txt | $(CUDA_VENV)/.installed
+$(CUDA_VENV)/trl/site-packages: $(addprefix tests/frameworks/requirements-,trl.txt bitsandbytes.txt) | $(CUDA_VENV)/.installed
 	$(INSTALL) --python $(CUDA_VENV) --target $@ datasets
-	$(INSTALL) --python $(CUDA_VENV) --target $@ --no-deps peft --requirement $<
+	$(INSTALL) --python $(CUDA_VENV) --target $@ --no-deps peft $(addprefix --requirement ,$^)
 	touch $@
 
 # SCENARIOS selects tests by name, as `pytest -k` does.

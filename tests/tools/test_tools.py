@@ -52,7 +52,7 @@ def assert_same_output(job, reference):
         torch.testing.assert_close(*logs, atol=1e-4, rtol=1e-4)
 
 
-def disturb(job):
+def disturb(job, most_workers):
     job.hold_all_steps()
     job.start("--adapt", "transformers", "--workers", "2")
     job.wait_until(lambda: len(job.list_pids()) == 2, "the first step")
@@ -63,8 +63,8 @@ def disturb(job):
         job.advance_to_size(2, ready=ready)
     job.resize(1)
     job.advance_to_size(1, ready=4)
-    job.resize(3)
-    job.advance_to_size(3, ready=6)
+    job.resize(most_workers)
+    job.advance_to_size(most_workers, ready=3 + most_workers)
     job.advance(2)
     job.process.send_signal(signal.SIGTERM)
     job.wait_until(lambda: "Stopping after SIGTERM" in job.output, "the stop")
@@ -80,12 +80,12 @@ def disturb(job):
     assert min(trained) >= stopped_at, "The resume has repeated steps."
 
 
-def compare_with_torchrun(job, reference):
+def compare_with_torchrun(job, reference, most_workers=3):
     with contextlib.ExitStack() as stack:
         stack.callback(reference.kill)
         stack.callback(job.kill)
         reference.run_torchrun()
-        disturb(job)
+        disturb(job, most_workers)
     assert_same_output(job, reference)
     assert [line for line in job.output.splitlines() if WARNING.search(line)] == []
 

@@ -16,7 +16,7 @@ TRAINING_SAMPLES = 75
 TEST_SAMPLES = 6
 
 
-def write_model(directory):
+def write_model(directory, width=16):
     vocabulary = {word: number for number, word in enumerate([*SPECIAL.values(), *WORDS])}
     words = Tokenizer(models.WordLevel(vocabulary, "<unk>"))
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
@@ -24,11 +24,11 @@ def write_model(directory):
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=len(vocabulary),
-        hidden_size=16,
-        intermediate_size=32,
+        hidden_size=width,
+        intermediate_size=2 * width,
         num_hidden_layers=2,
         num_attention_heads=2,
-        initializer_range=0.2,
+        initializer_range=0.8 / width**0.5,
         pad_token_id=vocabulary["<pad>"],
     )
     LlamaForCausalLM(config).save_pretrained(directory)

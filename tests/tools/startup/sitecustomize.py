@@ -5,16 +5,28 @@ import runpy
 import sys
 import time
 from pathlib import Path
+from types import ModuleType
 
 from shoal._support.import_watch import after_import
 
 runpy.run_path(str(Path(__file__).parents[2] / "startup" / "sitecustomize.py"), run_name=__name__)
 CONTROL = Path("control").resolve()
-if (
-    "CUDA_STAND_IN_GPUS" in os.environ
-):  # It cannot run the kernels that Triton or a hub would supply.
+
+
+def register_8_bit_update(package):
+    """bitsandbytes has this update in plain torch too, but registers that only for CPUs."""
+    update = package.backends.cpu.ops._optimizer_update_8bit_blockwise_cpu
+    package._ops.register_kernel("bitsandbytes::optimizer_update_8bit_blockwise", "cuda")(update)
+
+
+# The stand-in cannot run the kernels that Triton, a hub or bitsandbytes would supply.
+if "CUDA_STAND_IN_GPUS" in os.environ:
     sys.modules["triton"] = None
     os.environ["USE_HUB_KERNELS"] = "NO"
+    # bitsandbytes then uses its operators in plain torch, which it would otherwise try to compile.
+    sys.modules["bitsandbytes.backends.cuda.ops"] = ModuleType("ops")
+    os.environ["TORCHDYNAMO_DISABLE"] = "1"
+    after_import("bitsandbytes", register_8_bit_update)
 
 
 def wait_at_each_step(module):
