@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 import pytest
 import torch
 
+from shoal.fleet.checkpoint.checkpointer import Checkpointer
+from shoal.launcher.rundir import read_events
 from tests.cuda.commands import ON_CUDA
 from tests.cuda.job import NEVER, Job
 from tests.cuda.scripts import task
@@ -41,11 +43,15 @@ def port_loop(first_epoch):
 
 @dataclass(frozen=True)
 class Training:
-    """``command`` follows ``shoal run``, and ``control`` the script's name under torchrun on two GPUs."""
+    """``command`` follows ``shoal run``, and ``control`` the script's name under torchrun on two GPUs.
+
+    ``edits`` port the script. ``variant`` has those that the control gets too.
+    """
 
     script: str
     command: str
     edits: tuple[tuple[str, str], ...] = ()
+    variant: tuple[tuple[str, str], ...] = ()
     control: str = ""
     workers: int = 2
     fewer_workers: int = 1
@@ -56,6 +62,50 @@ class Training:
     variables: dict[str, int] = field(default_factory=dict)
 
 
+def use_model(call):
+    return (("task.make_classifier()", f"task.{call}"),)
+
+
+def keep_tally(weights):
+    """The loop adds to a large tensor after each epoch, and saves it with the weights."""
+    return (
+        (
+            "data = task.make_points()\n",
+            "data = task.make_points()\ntally = task.make_tally(device)\n",
+        ),
+        ("optimizer.zero_grad()\n", "optimizer.zero_grad()\n    tally += epoch\n"),
+        (f"save_weights({weights})", f'save_weights({weights} | {{"tally": tally}})'),
+    )
+
+
+REGISTER_TALLY = ("optimizer)\nfor epoch", 'optimizer)\nfleet.register("tally", tally)\nfor epoch')
+LIGHTNING_TALLY = (
+    (
+        "trainer = lightning.Trainer(\n",
+        """\
+class Tally(lightning.Callback):
+    tally = task.make_tally()
+
+    def on_train_epoch_end(self, trainer, module):
+        self.tally = self.tally.to(module.device) + trainer.current_epoch
+
+    def state_dict(self):
+        return {"tally": self.tally}
+
+    def load_state_dict(self, state):
+        self.tally = state["tally"]
+
+
+callback = Tally()
+trainer = lightning.Trainer(
+    callbacks=[callback],
+    enable_checkpointing=False,
+""",
+    ),
+    ("self.state_dict())", 'self.state_dict() | {"tally": callback.tally.to(self.device)})'),
+)
+# A large state takes another path into a checkpoint that is written during training.
+OFTEN = "--checkpoint-every 20"
 DDP = functools.partial(Training, "ddp", workers=3, fewer_workers=2, control="--batch 12")
 TRAININGS = {
     "ddp": DDP(f"{SPLIT_BATCH} train.py --batch 8", port_loop("scheduler.last_epoch")),
@@ -114,15 +164,38 @@ TRAININGS = {
             ("range(task.EPOCHS)", "accelerator.epochs(task.EPOCHS)"),
         ),
     ),
+    "lightning-frozen": Training(
+        "lightning_fit",
+        "--adapt lightning train.py",
+        variant=use_model("make_fine_tuned_classifier()"),
+    ),
+    # These are above the sizes of thresholds.py.
+    "ddp-large": Training(
+        "ddp",
+        f"{SPLIT_BATCH} {OFTEN} train.py --batch 12",
+        (*port_loop("scheduler.last_epoch"), REGISTER_TALLY),
+        variant=(*use_model("make_large_classifier()"), *keep_tally("classifier.state_dict()")),
+        control="--batch 12",
+    ),
+    "trainer-large": Training(
+        "classifier_trainer",
+        f"--adapt transformers {OFTEN} train.py",
+        variant=use_model("make_large_classifier()"),
+    ),
+    "lightning-large": Training(
+        "lightning_fit",
+        f"--adapt lightning {OFTEN} train.py",
+        variant=(*use_model("make_large_classifier()"), *LIGHTNING_TALLY),
+    ),
 }
-CORE = ("ddp", "fsdp2")
+CORE = ("lightning-frozen", "fsdp2")
 
 
 @pytest.fixture(scope="module")
 def run_control(tmp_path_factory):
     @functools.cache
-    def run(script, arguments):
-        job = Job(tmp_path_factory.mktemp("torchrun"), script)
+    def run(script, variant, arguments):
+        job = Job(tmp_path_factory.mktemp("torchrun"), script, variant)
         job.run_torchrun(2, arguments)
         return job.read_weights()
 
@@ -171,14 +244,20 @@ def list_warnings(job):
 )
 def test_a_disturbed_run_ends_with_the_weights_of_torchrun(tmp_path, run_control, name):
     training = TRAININGS[name]
-    job = Job(tmp_path, training.script, training.edits, **training.variables)
+    edits = (*training.variant, *training.edits)
+    job = Job(tmp_path, training.script, edits, **training.variables)
     disturb(job, training.command, training.workers, training.fewer_workers, training.lost_workers)
-    expected = run_control(training.script, training.control)
+    expected = run_control(training.script, training.variant, training.control)
     torch.testing.assert_close(job.read_weights(), expected, atol=training.tolerance, rtol=0)
     if training.repeats_body:
         assert {"the script writes" in warning for warning in list_warnings(job)} == {True}
-    elif training.edits:  # In restart mode, torch's own process group reports lost peers.
+    elif name != "restart-mode":  # There, torch's own process group reports lost peers.
         assert list_warnings(job) == []
+    if OFTEN in training.command:
+        assert "checkpoint" in {event["kind"] for event in read_events(job.run_dir)}
+    if "--adapt" in training.command:
+        state = Checkpointer(job.run_dir / "checkpoints", every_seconds=None).load_newest()
+        assert "layers.0.second.weight" in state["base_weights"]
 
 
 def compute_loss(weights):

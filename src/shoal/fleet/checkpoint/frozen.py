@@ -32,6 +32,8 @@ MIN_BYTES = 2**16
 """Smaller parameters are not worth a file each."""
 PREFIX = "frozen-"
 _ROW_WORDS = 4093  # a prime, so that the rows do not line up with the tensor's own
+_HOST_ROWS = 16  # of a block
+_DEVICE_ROWS = 1024  # of a block, at most
 
 
 def list_frozen(
@@ -188,7 +190,8 @@ def fingerprint(tensor: Tensor) -> bytes:
     length = len(data) - len(data) % (8 * _ROW_WORDS)
     matrix = data[:length].view(torch.int64).view(-1, _ROW_WORDS)
     # A block fits a CPU's cache. A GPU needs few kernels, and room for only a small part of the tensor.
-    blocks = matrix.split(16 if data.is_cpu else min(max(len(matrix) // 8, 16), 1024))
+    device_rows = min(max(len(matrix) // 8, _HOST_ROWS), _DEVICE_ROWS)
+    blocks = matrix.split(_HOST_ROWS if data.is_cpu else device_rows)
     weights = _draw_weights().to(data.device)
     columns = data.new_zeros(2 * _ROW_WORDS, dtype=torch.int32)
     rows = []
