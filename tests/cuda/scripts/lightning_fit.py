@@ -10,6 +10,10 @@ class Classifier(lightning.LightningModule):
         super().__init__()
         self.layers = task.make_classifier()
 
+    def on_fit_start(self):
+        # Under torchrun, Lightning creates DDP on a stream of its own, for which it does not wait.
+        torch.cuda.synchronize()
+
     def training_step(self, batch):
         steps.begin(self.global_step, self.global_rank)
         return torch.nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
