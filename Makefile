@@ -13,7 +13,7 @@ export OMP_NUM_THREADS ?= 1
 # The tests start hundreds of processes, which would each compile shoal again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo demo-leader study bench docs lint clean mutation coverage ci nightly release-check
+.PHONY: install demo demo-leader study bench docs lint clean mutation coverage ci budget nightly release-check
 .PHONY: test test-slow test-install test-frameworks test-frameworks-core test-tools test-oldest test-versions
 .PHONY: test-newest-python test-gpu test-slurm test-kubernetes
 
@@ -44,7 +44,7 @@ CAMPAIGN := tests/faults/test_campaign.py
 # These tests often wait for processes, so three at a time fill two cores.
 test-slow: install
 	$(PYTEST) -n 0 --suite slow $(CAMPAIGN)
-	$(PYTEST) -n 3 --suite slow --ignore $(CAMPAIGN) --durations 20
+	$(PYTEST) -n 3 --suite slow --ignore $(CAMPAIGN)
 
 # These frameworks stay off the other tests' path, because other libraries would import them.
 $(VENV)/%/site-packages: tests/frameworks/requirements-%.txt | $(STAMP)
@@ -122,7 +122,7 @@ test-newest-python: install $(filter $(CONDA_PYTHON),$(NEWEST_PYTHON))
 	$(BIN)/uv pip install --quiet --constraint $(NEWEST_VENV)/constraints.txt --python $(NEWEST_VENV) \
 		torch==$(NEWEST_TORCH) torchdata \
 		--editable '.[report,examples,study]' pytest pytest-timeout pytest-xdist hypothesis lightning
-	$(NEWEST_VENV)/bin/python -m pytest -m "not release_check" $(INTERPRETER_TESTS) $(PRIVATE_NAME_TESTS) \
+	$(NEWEST_VENV)/bin/python -m pytest $(INTERPRETER_TESTS) $(PRIVATE_NAME_TESTS) \
 		-k "not wandb and not every_module"
 
 test-gpu: install
@@ -169,11 +169,15 @@ ci:
 	rm -rf build/cpu-seconds
 	$(MAKE) timed-install
 	$(MAKE) timed-test
-	$(MAKE) --jobs=2 --output-sync=target timed-test-frameworks-core timed-test-install timed-lint
+	$(MAKE) --jobs=2 --output-sync=target timed-budget timed-test-frameworks-core timed-test-install timed-lint
 	$(MAKE) timed-demo
 	$(BIN)/python tests/examples/check_demo.py
 	$(MAKE) timed-test-cuda-core
 	$(MAKE) timed-test-slow
+	$(BIN)/python -m tests.budget report
+
+budget: install
+	$(BIN)/python -m tests.budget check
 
 # `make timed-lint` runs `make lint` and notes its CPU time. A dry run notes nothing.
 IS_DRY_RUN := $(findstring n,$(firstword -$(MAKEFLAGS)))

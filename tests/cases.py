@@ -1,8 +1,9 @@
-"""A pytest plugin with two marks that divide a parametrized test's cases between the suites.
+"""A pytest plugin with three marks that divide a parametrized test's cases between the suites.
 
 ``fast_cases(n)`` keeps ``n`` cases in ``make test``, and marks the others ``slow``.
 ``ci_covers(n)`` keeps in CI enough cases to have every combination of values of any ``n`` parameters, and
 marks the others ``release_check``. Only the test's own list of cases decides which ones stay.
+``ci_cases(*ids)`` keeps the slow cases with these ids in CI, and marks the other slow ones ``release_check``.
 """
 
 import collections
@@ -10,7 +11,7 @@ import itertools
 
 import pytest
 
-from tests.selection import NOT_FAST
+from tests.selection import NOT_FAST, SLOW
 
 
 def list_combinations(case, size):
@@ -57,9 +58,18 @@ def divide(items, mark, choose, other_mark):
             case.add_marker(other_mark)
 
 
+def keep_named_cases(items):
+    for item in items:
+        mark = item.get_closest_marker("ci_cases")
+        is_slow = any(map(item.get_closest_marker, SLOW))
+        if mark and is_slow and item.callspec.id not in mark.args:
+            item.add_marker("release_check")
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """This runs before ``-k`` and ``-m`` remove any case."""
     divide(items, "ci_covers", cover, "release_check")
     fast = [item for item in items if not any(m.name in NOT_FAST for m in item.iter_markers())]
     divide(fast, "fast_cases", spread, "slow")
+    keep_named_cases(items)

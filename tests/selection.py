@@ -1,14 +1,14 @@
 """A pytest plugin that puts each test into one suite, and starts a suite's longest files first."""
 
 import ast
-import collections
 from pathlib import Path
 
 import pytest
 
-NOT_FAST = {
-    "slow",
-    "processes",
+from tests.budget.records import read_records
+
+SLOW = {"slow", "processes"}
+NOT_FAST = SLOW | {
     "release_check",
     "nightly",
     "gpu",
@@ -30,25 +30,12 @@ SUITES = (
     *(*LONG_PARTS, "long-training"),
 )
 LONG_TIMEOUT_SECONDS = 3600
-DURATIONS = Path(__file__).with_name("durations.txt")
 # Shorter files keep their order.
-LONG_FILE_SECONDS = 20
+LONG_FILE_SECONDS = 10
 
 
 def pytest_addoption(parser):
     parser.addoption("--suite", choices=SUITES, help="run only the tests of this suite")
-    parser.addoption(
-        "--store-durations",
-        action="store_true",
-        help=f"with --suite, update the times of its files in {DURATIONS.name}",
-    )
-
-
-def pytest_configure(config):
-    if config.getoption("store_durations") and not hasattr(config, "workerinput"):
-        if config.getoption("suite") is None:
-            raise pytest.UsageError("--store-durations needs --suite.")
-        config.pluginmanager.register(DurationRecorder(config.getoption("suite")))
 
 
 def find_suite(file, marks):
@@ -61,7 +48,7 @@ def find_suite(file, marks):
         return next((part for part in LONG_PARTS if directory in LONG_PARTS[part]), "long-training")
     if "install" in marks:
         return "install"
-    return "slow" if marks & {"slow", "processes"} else "fast"
+    return "slow" if marks & SLOW else "fast"
 
 
 def read_module_marks(path):
@@ -78,10 +65,11 @@ def read_module_marks(path):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Do not import a file without fast tests. Its libraries can take many seconds to load."""
-    if config.getoption("suite") == "fast" and collection_path.match("test_*.py"):
+    """In CI, do not import a file without tests of the suite. Its libraries can take many seconds to load."""
+    excluding = {"fast": NOT_FAST, "slow": NOT_FAST - SLOW}.get(config.getoption("suite"))
+    if excluding and collection_path.match("test_*.py"):
         # None leaves the decision to other plugins.
-        return True if read_module_marks(collection_path) & NOT_FAST else None
+        return True if read_module_marks(collection_path) & excluding else None
 
 
 def get_file(item):
@@ -107,31 +95,6 @@ def pytest_collection_modifyitems(config, items):
         return
     config.hook.pytest_deselected(items=[item for item in items if not is_in_suite(item, suite)])
     items[:] = [item for item in items if is_in_suite(item, suite)]
-    seconds = read_durations()
+    records = read_records().items()
+    seconds = {key: each.seconds for key, each in records if each.seconds >= LONG_FILE_SECONDS}
     items.sort(key=lambda item: -seconds.get((suite, get_file(item)), 0))
-
-
-def read_durations():
-    """Return the seconds of each long file, by suite and file."""
-    rows = map(str.split, DURATIONS.read_text().splitlines())
-    return {(suite, file): int(seconds) for suite, seconds, file in rows}
-
-
-class DurationRecorder:
-    def __init__(self, suite):
-        self._suite = suite
-        self._seconds = collections.Counter()
-
-    def pytest_runtest_logreport(self, report):
-        self._seconds[self._suite, get_file(report)] += report.duration
-
-    def pytest_sessionfinish(self):
-        seconds = read_durations() | dict(self._seconds)
-        rows = sorted(seconds.items(), key=lambda row: (row[0][0], -row[1]))
-        DURATIONS.write_text(
-            "".join(
-                f"{suite} {round(time)} {file}\n"
-                for (suite, file), time in rows
-                if time >= LONG_FILE_SECONDS
-            )
-        )

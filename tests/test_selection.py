@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from tests import cases, nightly, prerequisites, selection
+from tests.budget import records
 
 ROOT = nightly.ROOT
 MAKEFILE = (ROOT / "Makefile").read_text()
@@ -107,12 +108,9 @@ def test_only_a_mark_leaves_a_test_to_the_release_check():
 
 
 def test_the_longest_files_start_first(tmp_path, monkeypatch):
-    monkeypatch.setattr(selection, "DURATIONS", tmp_path / "durations.txt")
-    selection.DURATIONS.write_text("fast 99 tests/a.py\nslow 30 tests/d.py\nslow 99 tests/b.py\n")
-    recorder = selection.DurationRecorder("slow")
-    for file, seconds in [("b", 1), ("c", 25), ("c", 25)]:
-        recorder.pytest_runtest_logreport(Mock(nodeid=f"tests/{file}.py::test", duration=seconds))
-    recorder.pytest_sessionfinish()
+    monkeypatch.setattr(records, "RECORDS", tmp_path / "records.txt")
+    rows = ["fast 99 1 tests/a.py", "slow 1 1 tests/b.py", "slow 50 2 tests/c.py", "slow 30 1 tests/d.py"]
+    records.RECORDS.write_text("\n".join(rows))
     a, b, c1, c2, d = items = [Item("slow", file=f"tests/{name}.py") for name in "abccd"]
     assert select(items, suite="slow") == [c1, c2, d, a, b]
 
@@ -134,6 +132,14 @@ def test_only_a_file_without_fast_tests_is_not_imported(source, is_ignored, tmp_
     assert not selection.pytest_ignore_collect(path, Mock(getoption={}.get))
     fast = Mock(getoption={"suite": "fast"}.get)
     assert bool(selection.pytest_ignore_collect(path, fast)) == is_ignored
+
+
+@pytest.mark.parametrize(("mark", "is_ignored"), [("processes", False), ("release_check", True)])
+def test_a_file_of_the_release_check_is_not_imported_for_the_slow_suite(mark, is_ignored, tmp_path):
+    path = tmp_path / "test_file.py"
+    path.write_text(f"pytestmark = [pytest.mark.slow, pytest.mark.{mark}]")
+    slow = Mock(getoption={"suite": "slow"}.get)
+    assert bool(selection.pytest_ignore_collect(path, slow)) == is_ignored
 
 
 def list_product(mark, number, *sizes):
@@ -165,6 +171,16 @@ def test_ci_keeps_every_combination_and_the_release_check_has_the_other_cases(si
 def test_the_cases_that_are_not_fast_are_slow(count):
     items = list_product("fast_cases", count, 4, 3)
     assert [len(select(items, suite=suite)) for suite in ("fast", "slow")] == [count, 12 - count]
+
+
+def test_ci_keeps_the_named_slow_cases_and_all_fast_ones():
+    items = [Item("processes"), Item("slow"), Item()]
+    for number, item in enumerate(items):
+        item.callspec = SimpleNamespace(id=f"case-{number}")
+        item.marks["ci_cases"] = SimpleNamespace(name="ci_cases", args=("case-1",))
+    cases.pytest_collection_modifyitems(items)
+    suites = ("long-training", "slow", "fast")
+    assert [select(items, suite=suite) for suite in suites] == [[item] for item in items]
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip), ("true", pytest.fail)])

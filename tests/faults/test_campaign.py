@@ -14,6 +14,14 @@ from tests.prerequisites import require
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 
+def test_four_runs_survive_faults(tmp_path, pytestconfig):
+    """They have a bucket, all-reduce, PowerSGD, DiLoCo and groups."""
+    results = check_campaign([200, 201, 203, 207], tmp_path, pytestconfig)
+    applied = {fault for result in results for fault, *_ in result["faults"]}
+    assert applied >= {"outage", "kill_worker", "freeze_worker", "freeze_launcher"}
+
+
+@pytest.mark.release_check
 def test_runs_survive_faults(tmp_path, pytestconfig):
     results = check_campaign(range(200, 211), tmp_path, pytestconfig)
     applied = {fault for result in results for fault, *_ in result["faults"]}

@@ -31,7 +31,9 @@ def write_script(page, directory):
         (directory / "train.py").write_text(script)
 
 
-@pytest.mark.parametrize("page", EXPECTED)
+@pytest.mark.parametrize(
+    "page", ["README.md", pytest.param("docs/tutorial.md", marks=pytest.mark.release_check)]
+)
 def test_commands_run_as_printed(page, wheel_venv, tmp_path):
     run("git", "clone", "--quiet", ROOT, ".", cwd=tmp_path)
     write_script(page, tmp_path)
