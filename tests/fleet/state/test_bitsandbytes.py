@@ -102,6 +102,14 @@ def test_other_scales_than_the_models_own_are_refused():
         load_model_state(build(4), build(4, seed=1).state_dict())
 
 
+def test_a_resume_with_another_quantization_names_the_base(tmp_path):
+    train(build(4), run_dir=tmp_path)
+    model = build(4)
+    model[0].weight.quant_state.blocksize = 128
+    with pytest.raises(UsageError, match=r"quantized weights differ .* such as 0\.weight\."):
+        train(model, epochs=2, run_dir=tmp_path, resume=True)
+
+
 def test_a_registered_quantized_module_resumes(tmp_path):
     def resume(bias):
         model, teacher = nn.Linear(1024, 1), build(4)

@@ -77,7 +77,17 @@ class ModelState:
         self._reshape_buffers(state)
         own, other = _list_shapes(self.module.state_dict()), _list_shapes(state["model"])
         if own != other:
+            frozen = tuple(
+                f"{n}." for n, p in self.module.named_parameters() if not p.requires_grad
+            )
             for name in sorted(own.keys() | other.keys()):
+                # The shape of a quantized weight's metadata depends on the weight's values.
+                if name.startswith(frozen) and own.get(name) != other.get(name):
+                    raise UsageError(
+                        "The model's quantized weights differ from those that the run has trained with, "
+                        f"such as {name}. Load and quantize the same base model, or start a new run "
+                        "directory."
+                    )
                 check_unchanged(
                     f"model's {name}", own.get(name, "missing"), other.get(name, "missing")
                 )
