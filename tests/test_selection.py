@@ -109,7 +109,12 @@ def test_only_a_mark_leaves_a_test_to_the_release_check():
 
 def test_the_longest_files_start_first(tmp_path, monkeypatch):
     monkeypatch.setattr(records, "RECORDS", tmp_path / "records.txt")
-    rows = ["fast 99 1 tests/a.py", "slow 1 1 tests/b.py", "slow 50 2 tests/c.py", "slow 30 1 tests/d.py"]
+    rows = [
+        "fast 99 1 tests/a.py",
+        "slow 1 1 tests/b.py",
+        "slow 50 2 tests/c.py",
+        "slow 30 1 tests/d.py",
+    ]
     records.RECORDS.write_text("\n".join(rows))
     a, b, c1, c2, d = items = [Item("slow", file=f"tests/{name}.py") for name in "abccd"]
     assert select(items, suite="slow") == [c1, c2, d, a, b]
@@ -218,6 +223,7 @@ def test_property(value):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_printed_command_repeats_a_nightly_failure(tmp_path):
     (tmp_path / "test_new.py").write_text(FAILING)
     (tmp_path / "conftest.py").write_text("pytest_plugins = ['tests.selection', 'tests.nightly']")

@@ -148,6 +148,7 @@ def test_nonfinite_paths_are_unambiguous():
     {"fast": 10, "slow": 100},
     st.dictionaries(st.text().filter(lambda key: key != "_nonfinite"), json_values, max_size=4),
 )
+@pytest.mark.ci_cases()
 def test_encode_and_decode_are_inverse(row):
     line = encode(row)
     assert "\n" not in line

@@ -43,6 +43,7 @@ def test_zipped_workers_have_the_source_digest_of_the_others(run_zipped):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_packages_commands_and_data_files_load(run_zipped):
     output = run_zipped("""
 import sys

@@ -53,6 +53,7 @@ def check(project, *arguments):
     return process.returncode, report
 
 
+@pytest.mark.release_check
 def test_a_correct_script_passes_with_its_warnings(project):
     code, report = check(
         project, SCRIPT, "long_epochs", "guard", "all_save", "upload", "timer", "own_seed"
@@ -107,6 +108,10 @@ def test_a_correct_script_passes_with_its_warnings(project):
         ("epoch_sum", "stop and resume", 20, "state", "result.json, sum"),
         ("crash", "one worker", 1, "error", "KeyError: 'label'"),
     ],
+)
+@pytest.mark.ci_cases(
+    "split_per_process-two workers-1-error-a Subset has other indices",
+    "crash-one worker-1-error-KeyError: 'label'",
 )
 def test_the_first_difference_is_reported(project, fault, scenario, step, quantity, words):
     code, report = check(project, SCRIPT, fault)
@@ -189,6 +194,7 @@ def test_what_cannot_be_compared_is_no_difference(project, fault, code, compared
     ("faults", "compared"),
     [(["group"], 4), pytest.param(["group", "guard"], 2, marks=pytest.mark.release_check)],
 )
+@pytest.mark.release_check
 def test_a_ddp_script_that_scales_its_lr_by_the_world_size_passes(project, faults, compared):
     code, report = check(project, SCRIPT, *faults)
     assert (code, len(report["compared"])) == (0, compared), report
@@ -231,6 +237,7 @@ def test_a_batch_index_that_passes_a_stored_length_is_found(project):
         pytest.param("--scaling auto --batch-policy capped:4", "", marks=pytest.mark.release_check),
     ],
 )
+@pytest.mark.release_check
 def test_the_remedies_pass_without_a_warning(project, options, faults):
     code, report = check_resized(project, options, *faults.split())
     assert (code, report["verdict"], report["resizes"]) == (0, "same", [2, 1, 2]), report
@@ -287,6 +294,7 @@ def test_a_script_that_wraps_only_above_one_worker_and_needs_every_epoch_passes(
         ),
     ],
 )
+@pytest.mark.release_check
 def test_a_held_batch_is_compared_between_sizes(project, option, feature, code, words):
     found, report = check(project, "--steps", "12", option, HELD_SCRIPT, *feature.split())
     assert found == code, report
@@ -297,6 +305,7 @@ def test_a_held_batch_is_compared_between_sizes(project, option, feature, code, 
         assert "state" in report["compared"]
 
 
+@pytest.mark.release_check
 def test_an_interrupted_check_restores_the_files(project):
     process = start(project, "--steps", "100000", SCRIPT, "long_epochs")
     until(lambda: (project / "log.txt").read_text() != "log.txt", "the script's write", 300)
@@ -305,6 +314,7 @@ def test_an_interrupted_check_restores_the_files(project):
     assert process.returncode == 130
 
 
+@pytest.mark.release_check
 def test_a_signal_at_the_end_of_a_scenario_interrupts_the_check(project, monkeypatch):
     close = Machine.close
 
@@ -329,6 +339,7 @@ def test_a_running_script_is_refused(tmp_path, monkeypatch, capsys):
     ("source", "code", "words"),
     [("pass", 2, "without training through shoal"), ("raise SystemExit('no data')", 1, "no data")],
 )
+@pytest.mark.release_check
 def test_a_script_that_does_not_train(tmp_path, capsys, source, code, words):
     (tmp_path / "train.py").write_text(source)
     assert main(["check", str(tmp_path / "train.py")]) == code

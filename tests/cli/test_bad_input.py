@@ -42,6 +42,7 @@ def shoal_run_in(
         pytest.param("refused_rule", "SquareRoot", marks=pytest.mark.release_check),
     ],
 )
+@pytest.mark.release_check
 def test_usage_error_in_the_loop(tmp_path: Path, mistake: str, expected_text: str) -> None:
     status, text = shoal_run_in(tmp_path, mistake, "--workers", "2")
     assert status == 2, text
@@ -71,6 +72,7 @@ def test_dataset_length_change_names_the_step(tmp_path: Path) -> None:
     assert "at step" in text and "63" in text and "64" in text
 
 
+@pytest.mark.release_check
 def test_loss_that_is_not_finite_stops_all_workers_and_keeps_the_checkpoint(
     tmp_path: Path,
 ) -> None:

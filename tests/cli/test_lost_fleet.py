@@ -14,7 +14,7 @@ import pytest
 
 from shoal._support import journal
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(120), pytest.mark.release_check]
 
 SCRIPT = str(Path(__file__).parent / "faulty.py")
 

@@ -112,6 +112,7 @@ def test_a_center_that_the_rule_lacks_is_reported(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_json_output_is_labeled_as_simulated(recipe, tmp_path):
     status, output, _ = invoke([str(recipe), "--out", str(tmp_path / "out"), "--json"])
     assert status == 0
@@ -129,6 +130,7 @@ def test_json_output_is_labeled_as_simulated(recipe, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_default_directory_is_named_after_the_recipe(recipe, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert invoke([str(recipe)])[0] == 0
@@ -136,6 +138,7 @@ def test_the_default_directory_is_named_after_the_recipe(recipe, tmp_path, monke
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_single_run_is_drawn_with_all_its_models(tmp_path):
     path = tmp_path / "one.toml"
     path.write_text(SMALL[: SMALL.index("[[runs]]")])
@@ -251,6 +254,7 @@ def test_loose_values_of_released_recipes_are_accepted():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_same_command_resumes_and_then_removes_its_checkpoints(recipe, tmp_path, monkeypatch):
     def run(out):
         return json.loads(invoke([str(recipe), "--out", str(tmp_path / out), "--json"])[1])["runs"]

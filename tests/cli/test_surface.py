@@ -134,6 +134,7 @@ def test_help(capsys):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_json_goes_to_stdout_and_logs_to_stderr(tmp_path):
     train = tmp_path / "train.py"
     train.write_text("import sys\nprint('arguments', sys.argv[1:], __name__, __file__)\n")

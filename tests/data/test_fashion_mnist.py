@@ -239,6 +239,7 @@ def test_debians_package_is_unpacked_and_not_installed(
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_real_set(monkeypatch: pytest.MonkeyPatch) -> None:
     require(
         (fm.DEBIAN_FOLDER / "train-images-idx3-ubyte.gz").exists(),

@@ -87,6 +87,7 @@ def test_a_damaged_set_is_an_error_and_not_a_reason_for_digits(nowhere) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_fashion_mnist_is_taken_when_it_is_there(caplog) -> None:
     require(
         (fm.DEBIAN_FOLDER / "train-images-idx3-ubyte.gz").exists(),

@@ -109,6 +109,7 @@ def micro_batches(cursor, n, global_batch, micro_batch, workers, rank):
         cursor = span.stop
 
 
+@pytest.mark.release_check
 def test_every_sample_once_and_augmented_alike_under_random_scripts() -> None:
     n = 61
     background = [Draws(Recorded(n), seed=1, num_workers=2) for _ in range(3)]
@@ -296,6 +297,7 @@ def test_forked_loaders_do_not_keep_sockets_open() -> None:
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="the kernel's promise is Linux's")
+@pytest.mark.release_check
 def test_loader_processes_die_with_a_killed_training_process() -> None:
     program = textwrap.dedent(
         """
@@ -346,6 +348,7 @@ def test_worker_init_fn_runs_in_each_loader_process() -> None:
 
 
 @pytest.mark.parametrize("context", ["forkserver", "spawn"])
+@pytest.mark.ci_cases("forkserver")
 def test_other_start_methods(context: str) -> None:
     with Draws(Recorded(20), seed=0, num_workers=1, multiprocessing_context=context) as draws:
         assert (

@@ -136,6 +136,20 @@ def test_orders_are_frozen(n: int, seed: int, epoch: int, samples: list[int]) ->
 @pytest.mark.parametrize("n", [101, 1009, 1025, 10_007, 2**14 + 1, 2**40 - 3])
 @pytest.mark.parametrize("lag", [1, 2, "stride"])
 @pytest.mark.slow
+@pytest.mark.ci_cases(
+    "1-101",
+    "1-1009",
+    "1-1025",
+    "1-1099511627773",
+    "2-101",
+    "2-1009",
+    "2-1025",
+    "2-1099511627773",
+    "stride-101",
+    "stride-1009",
+    "stride-1025",
+    "stride-1099511627773",
+)
 def test_neighbours_are_uncorrelated(n: int, lag: int | str) -> None:
     """Over seeds, r * sqrt(m) of position i with position i + lag is standard normal."""
     seeds = 200
@@ -161,6 +175,7 @@ def test_neighbours_are_uncorrelated(n: int, lag: int | str) -> None:
 @pytest.mark.parametrize("n", [7, 1024, 1025, 60_000, 2**40 - 3])
 @pytest.mark.parametrize("over", ["seeds", "epochs"])
 @pytest.mark.slow
+@pytest.mark.ci_cases("seeds-7", "epochs-7")
 def test_every_position_and_every_sample_is_uniform(n: int, over: str) -> None:
     keys = 2000
     bins = min(n, 20)
@@ -180,6 +195,7 @@ def test_every_position_and_every_sample_is_uniform(n: int, over: str) -> None:
 @pytest.mark.parametrize("n", [1025, 60_000, 2**40 - 3])
 @pytest.mark.parametrize("gap", [1, "half", "row"])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_pairs_of_positions_are_uniform(n: int, gap: int | str) -> None:
     """Positions that share a half of the network are no more alike than any others."""
     other = {"half": n // 2, "row": -(-n // round(n**0.5 + 0.5))}.get(str(gap), 1)

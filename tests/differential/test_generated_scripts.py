@@ -13,6 +13,7 @@ SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20
 
 @pytest.mark.parametrize("seed", [0, 1, *SLOW_SEEDS, *draw_seeds(300)])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_script_gives_the_plain_result(seed):
     compare(Case.draw(seed))
 
@@ -38,6 +39,7 @@ RARE_CASES = {
 
 @pytest.mark.parametrize("name", RARE_CASES)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_rare_script_gives_the_plain_result(name):
     compare(RARE_CASES[name])
 
@@ -47,6 +49,7 @@ def test_rare_script_gives_the_plain_result(name):
     [("random", "new_loader"), ("random", "none"), ("indices", "new_loader")],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_a_resume_after_the_first_epoch_keeps_the_order(sampler, epoch_start):
     compare(Case(sampler=sampler, epoch_start=epoch_start, fault="stop", fault_step=4, workers=2))
 
@@ -62,5 +65,6 @@ def test_a_resume_after_the_first_epoch_keeps_the_order(sampler, epoch_start):
     ],
     ids=str,
 )
+@pytest.mark.ci_cases("{'data': 'resumable_stream'}", "{'data': 'stream', 'fault': 'stop'}")
 def test_a_change_that_persistent_processes_miss_is_never_silent(features):
     compare(Case(persistent=True, processes=1, epoch_start="change_data", **features))

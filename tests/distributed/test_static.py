@@ -68,6 +68,7 @@ def start(tmp_path: Path, herd: WorkerProcesses, options: list[dict]) -> list[Ch
     ]
 
 
+@pytest.mark.release_check
 def test_all_take_the_state_of_the_newest_checkpoint(tmp_path: Path) -> None:
     with WorkerProcesses(tmp_path) as herd:
         # The state spans several broadcast chunks, and the last is partial.

@@ -43,6 +43,7 @@ def recorded(name: Any, tape: Tape | None = None) -> Any:
 @pytest.mark.parametrize("engine", STACKS)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_captured_engine_conformance(engine: str, kind: OptimizerName) -> None:
     """Covers reused rows, varying row counts, several stacks and per-trial schedules."""
     task = Task(
@@ -123,6 +124,7 @@ class Reading(TorchFunctionMode):
 )
 @pytest.mark.parametrize(("model", "inputs"), [(mlp, (12,)), (image_net, (2, 8, 8))])
 @pytest.mark.fast_cases(2)
+@pytest.mark.ci_cases()
 def test_everything_is_computed_on_the_engines_device(
     monkeypatch: pytest.MonkeyPatch, engine: Any, kind: OptimizerName, model: Any, inputs: Any
 ) -> None:

@@ -132,6 +132,7 @@ ENGINES = {
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_engine_conformance(engine: str, kind: OptimizerName) -> None:
     task = Task(workload=workload(mlp), curve=curve(kind, weight_decay=0.01), global_batch=6)
     suite.check_engine(ENGINES[engine], task)
@@ -140,6 +141,7 @@ def test_engine_conformance(engine: str, kind: OptimizerName) -> None:
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("kind", ("nesterov", "adamw"))
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_large_rows_with_per_trial_schedules(engine: str, kind: OptimizerName) -> None:
     task = Task(workload=workload(wide_mlp), curve=curve(kind, decays=True), global_batch=3)
     suite.check_engine(ENGINES[engine], task, trials=3)
@@ -150,6 +152,7 @@ def test_large_rows_with_per_trial_schedules(engine: str, kind: OptimizerName) -
 
 @pytest.mark.parametrize("engine", ("pool", "vmap"))
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_buffers_that_a_forward_pass_changes(engine: str) -> None:
     task = Task(
         workload=workload(norm_net, inputs=(1, 6, 6)), curve=curve("heavy_ball"), global_batch=4
@@ -170,6 +173,7 @@ def test_buffers_that_a_forward_pass_changes(engine: str) -> None:
     ],
 )
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_images(engine: str, model, batch: int) -> None:
     side = 8 if model is image_net else 6
     task = Task(
@@ -190,6 +194,7 @@ def test_max_pool_ties_match_eager_gradients() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_eager_dropout_depends_only_on_seed_and_step() -> None:
     task = Task(workload=workload(Dropping), curve=curve("sgd"), global_batch=4)
     suite.check_engine(EagerEngine, task, trials=3)
@@ -200,6 +205,7 @@ def test_eager_dropout_depends_only_on_seed_and_step() -> None:
 
 @pytest.mark.parametrize("engine", ("vmap", "layers"))
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_custom_loss(engine: str) -> None:
     def squared(output: Tensor, target: Tensor) -> Tensor:
         return (output - target[:, None]).square().mean(1)
@@ -209,6 +215,7 @@ def test_custom_loss(engine: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_single_sample_and_full_batch() -> None:
     for batch in (1, 40):
         task = Task(workload=workload(mlp), curve=curve("nesterov"), global_batch=batch)
@@ -281,6 +288,7 @@ class _Forgetful(EagerEngine):
     ],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_suite_detects_broken_engines(broken, complaint: str) -> None:
     task = Task(workload=workload(mlp), curve=curve("nesterov", weight_decay=0.5), global_batch=6)
     with pytest.raises(AssertionError, match=complaint):

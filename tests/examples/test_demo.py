@@ -34,6 +34,7 @@ def run_demo(run_dir, *options):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_baseline_replays_a_run_that_has_no_study(tmp_path):
     events = [{"kind": "join", "workers_before": 1, "workers_after": 2, "step": 60}]
     (tmp_path / "summary.json").write_text(json.dumps({"events": events}))

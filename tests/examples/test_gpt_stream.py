@@ -35,6 +35,7 @@ runpy.run_path("{example}", run_name="__main__")
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
+@pytest.mark.release_check
 def test_matches_the_plain_loop(tmp_path):
     example, text = runpy.run_path(str(EXAMPLE)), tmp_path / "text"
     text.write_bytes(Path(example["topics"].__file__).read_bytes()[:13_500])

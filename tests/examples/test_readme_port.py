@@ -46,6 +46,7 @@ def ported_script(tmp_path, monkeypatch):
     ],
     ids=["split", "scaled"],
 )
+@pytest.mark.ci_cases("split")
 def test_the_port_survives_a_kill_and_a_resize_without_a_warning(option, result, tmp_path):
     printed = shlex.join(read_arguments("run"))
     assert "--batch-policy split:96" in printed

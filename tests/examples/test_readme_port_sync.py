@@ -12,7 +12,7 @@ from tests.examples.test_readme_port import port_example
 from tests.launcher.test_multi_host import hosts  # noqa: F401
 from tests.launcher.two_machines import SETTINGS, TwoMachines
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release_check]
 
 
 def measure_accuracy(weights):

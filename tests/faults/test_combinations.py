@@ -58,6 +58,13 @@ def release_check(*values):
         release_check("parameter-server", "unsized", 2, "kill"),
     ],
 )
+@pytest.mark.ci_cases(
+    "groups-stream-2-kill",
+    "groups-batch-sampler-2-kill",
+    "groups-total-count-tensor-4-",
+    "parameter-server-stream-2-kill",
+    "parameter-server-batch-sampler-2-kill",
+)
 def test_every_sample_is_trained_once(tmp_path, mode, data, workers, event):
     cluster = run(tmp_path, mode, data, workers=workers, event=event)
     summary = cluster.summary()
@@ -79,6 +86,7 @@ def test_every_sample_is_trained_once(tmp_path, mode, data, workers, event):
         release_check("leader-groups-background", "tensor", SAMPLES),
     ],
 )
+@pytest.mark.release_check
 def test_the_slower_of_two_uneven_groups_dies(tmp_path, mode, data, per_epoch):
     """The larger group needs half as many steps for its part, so it is past that of the first epoch."""
     script = SLOWER_DIES.format(9 if data == "drop-last" else 17)

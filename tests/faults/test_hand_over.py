@@ -28,6 +28,7 @@ def create(tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["all-reduce", "local-sgd", "groups"])
+@pytest.mark.release_check
 def test_each_supervisor_in_turn_hands_over(create, tmp_path, mode):
     notice = tmp_path / "notice"
     option = f"--notice-file={notice}" if mode == "all-reduce" else f"--notice-command=ls {notice}"
@@ -75,6 +76,7 @@ for batch in fleet.steps(torch.ones(60, 2), local_batch=2, max_steps=10_000):
 
 
 @pytest.mark.parametrize("fewest", [3, 2], ids=["replaced", "not replaced"])
+@pytest.mark.ci_cases("not replaced")
 def test_stored_ranks_and_set_up_results_outlive_the_supervisor(create, tmp_path, fewest):
     cluster = create("", *OPTIONS)
     (tmp_path / "train.py").write_text(STORES_ITS_RANK)
@@ -120,6 +122,7 @@ def test_sigterm_that_comes_with_a_notice_hands_over(create, tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["all-reduce", "local-sgd"])
+@pytest.mark.ci_cases("local-sgd")
 def test_simultaneous_notices_lose_no_step(create, mode):
     cluster = create(mode, *OPTIONS, "--sigterm-is-notice")
     cluster.start(0), cluster.start(1, "--sigterm-is-notice")
@@ -132,6 +135,7 @@ def test_simultaneous_notices_lose_no_step(create, mode):
     assert cluster.miscounted() == (0, 0)
 
 
+@pytest.mark.release_check
 def test_a_starting_worker_does_not_delay_a_takeover(create):
     cluster = create("all-reduce", "--lease-seconds=2", "--drain-seconds=3600")
     cluster.start(0)
@@ -158,6 +162,7 @@ def test_a_join_that_can_never_work_is_refused_at_once(create):
         assert message in launcher.log and "Waiting for" not in launcher.log
 
 
+@pytest.mark.release_check
 def test_one_command_starts_joins_and_resumes(create, tmp_path):
     cluster = create("all-reduce", "--lease-seconds=2")
     cluster.start_anywhere(0)

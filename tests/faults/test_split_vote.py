@@ -8,7 +8,7 @@ from shoal._support.journal import read
 from tests.faults import split_vote
 from tests.warm_start import run_shoal
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300), pytest.mark.release_check]
 
 
 def test_the_run_ends_with_the_weights_of_plain_pytorch(tmp_path):

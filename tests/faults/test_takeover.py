@@ -42,6 +42,7 @@ def until_takeovers(cluster, count):
     cluster.until(lambda: len(cluster.events("takeover")) == count, "a takeover")
 
 
+@pytest.mark.release_check
 def test_two_takeovers_lose_no_step_and_restarted_machines_rejoin(start):
     cluster = start("all-reduce")
     survivors = {machine: cluster.workers(machine) for machine in (1, 2)}
@@ -64,6 +65,7 @@ def test_two_takeovers_lose_no_step_and_restarted_machines_rejoin(start):
 
 
 @pytest.mark.parametrize("mode", ["all-reduce", "local-sgd"])
+@pytest.mark.release_check
 def test_a_stop_checkpoints_on_the_first_machine_if_others_hear_of_it_late(start, tmp_path, mode):
     (tmp_path / "ignore-remote-leaves").touch()
     cluster = start(mode, machines=2, shared=False)
@@ -86,6 +88,7 @@ def test_takeover_under_a_sync_rule(start, mode):
     assert repeated == 0
 
 
+@pytest.mark.release_check
 def test_an_exception_in_the_supervisor_leads_to_a_takeover(start):
     cluster = start("all-reduce", machines=2)
     send([cluster.launchers[0].pid], FAILURE_SIGNAL)
@@ -95,6 +98,7 @@ def test_an_exception_in_the_supervisor_leads_to_a_takeover(start):
     assert cluster.miscounted() == (0, 0)
 
 
+@pytest.mark.release_check
 def test_finished_run_under_a_sync_rule_can_be_resumed(start):
     cluster = start("local-sgd", machines=1)
     assert cluster.finish(0) == [0]
@@ -129,6 +133,7 @@ def test_group_with_an_older_checkpoint_repeats_no_sample(start):
     assert cluster.miscounted() == (0, 0)
 
 
+@pytest.mark.release_check
 def test_machines_keep_their_groups(start):
     cluster = start("groups", "--groups", "3", "--group-by", "machine")
     cluster.launchers[0].kill()
@@ -139,6 +144,7 @@ def test_machines_keep_their_groups(start):
     assert cluster.miscounted()[1] == 0
 
 
+@pytest.mark.release_check
 def test_unfrozen_first_machine_writes_nothing(start):
     cluster = start("all-reduce", "--timeout=silent-peer=2", machines=2)
 
@@ -155,6 +161,7 @@ def test_unfrozen_first_machine_writes_nothing(start):
     assert cluster.miscounted() == (0, 0)
 
 
+@pytest.mark.release_check
 def test_the_workers_of_a_frozen_launcher_stop_and_it_rejoins(start):
     cluster = start("all-reduce", "--timeout=silent-peer=2", machines=2)
     (worker,) = cluster.workers(0)
@@ -167,6 +174,7 @@ def test_the_workers_of_a_frozen_launcher_stop_and_it_rejoins(start):
     assert cluster.miscounted() == (0, 0) and cluster.count_final_runs() == 1
 
 
+@pytest.mark.release_check
 def test_second_launch_does_not_take_a_live_lease(start):
     cluster = start("all-reduce", machines=2, lease="10")
     first, second = cluster.launchers[0], cluster.start(0, "--lease-seconds", "0.2")
@@ -191,6 +199,7 @@ def test_survivor_without_a_shared_directory_prints_a_working_command(start):
     assert cluster.summary()["samples_missed"] == 0
 
 
+@pytest.mark.release_check
 def test_machine_that_comes_too_late_does_not_start_the_finished_run_again(tmp_path):
     (tmp_path / "train.py").write_text(
         "import pathlib, time, torch, shoal\n"

@@ -152,6 +152,7 @@ def check(name, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
+@pytest.mark.ci_cases("warm-up", "sparse-overlap")
 def test_weights_have_each_used_sample_once(name):
     for seed in range(8):
         check(name, seed)

@@ -495,6 +495,7 @@ for epoch in fleet.epochs(1):
     ("\n        loss.backward()", 2, "shoal: fleet.backward() was called in a run that"),
 ])  # fmt: skip
 @pytest.mark.parametrize("by_torchrun", [False, True])
+@pytest.mark.release_check
 def test_one_line_and_the_exit_status(
     tmp_path: Path, bad: str, code: int, text: str, by_torchrun: bool
 ) -> None:
@@ -523,6 +524,7 @@ HEAVY = [
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_import_changes_no_global_state() -> None:
     code = """
 import logging, os, random, signal, sys, warnings, numpy, torch

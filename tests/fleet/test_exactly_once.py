@@ -199,6 +199,7 @@ def test_global_batch_under_a_script(policy: str, batches: set[int]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_multiplier_is_the_same_bits_at_equal_workers() -> None:
     """Workers 4, 2, 8, 4, and a start at 2 that goes to 4, once the ramps have ended."""
     rule = shoal.scaling.Dynamic(reference_batch=3)
@@ -219,6 +220,7 @@ def test_multiplier_is_the_same_bits_at_equal_workers() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_schedule_counts_samples() -> None:
     """Cosine over 6,400 samples, local 8: equal lr at sample 3,200 for 1 and 4 workers."""
     at: dict[int, dict[int, float]] = {}

@@ -205,10 +205,12 @@ def random_script(start_run: Any, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [*keep_in_ci(range(20), 6), *draw_seeds(20)])
+@pytest.mark.ci_cases("3", "5")
 def test_random_scripts_train_every_sample_once(start_run: Any, seed: int) -> None:
     random_script(start_run, seed)
 
 
+@pytest.mark.release_check
 def test_growth_takes_over_the_first_workers_state(start_run: Any) -> None:
     run = start_run(samples=600, epochs=2, local_batch=3, slow_seconds=0.03)
     first = run.start()
@@ -222,6 +224,7 @@ def test_growth_takes_over_the_first_workers_state(start_run: Any) -> None:
     assert max(workers for _, _, workers, _ in results[0]["trace"]) == 3
 
 
+@pytest.mark.release_check
 def test_a_planned_leave_costs_no_step(start_run: Any) -> None:
     run = start_run(samples=600, epochs=2, local_batch=2, pause_seconds=0.002)
     run.start()
@@ -236,6 +239,7 @@ def test_a_planned_leave_costs_no_step(start_run: Any) -> None:
     assert steps == list(range(1, steps[-1] + 1)), "the survivors committed every step at once"
 
 
+@pytest.mark.release_check
 def test_a_failure_seen_by_one_member_only(start_run: Any) -> None:
     run = start_run(samples=400, epochs=2, local_batch=2, pause_seconds=0.002)
     run.start()
@@ -250,6 +254,7 @@ def test_a_failure_seen_by_one_member_only(start_run: Any) -> None:
     assert len(steps) in (results[0]["step"] - 1, results[0]["step"])
 
 
+@pytest.mark.release_check
 def test_a_death_during_evaluation_repeats_only_the_lost_chunk(start_run: Any) -> None:
     run = start_run(samples=140, epochs=2, local_batch=2, pause_seconds=0.002)
     run.start()
@@ -262,6 +267,7 @@ def test_a_death_during_evaluation_repeats_only_the_lost_chunk(start_run: Any) -
     assert all(len(r["scores"]) == 2 for r in results)
 
 
+@pytest.mark.release_check
 def test_a_hung_worker_is_survived_once_it_is_killed(start_run: Any) -> None:
     run = start_run(samples=300, epochs=2, local_batch=2, pause_seconds=0.002)
     run.start()
@@ -275,6 +281,7 @@ def test_a_hung_worker_is_survived_once_it_is_killed(start_run: Any) -> None:
     run.check_exactly_once(run.finish())
 
 
+@pytest.mark.release_check
 def test_the_coordinator_is_killed_and_comes_back(start_run: Any) -> None:
     run = start_run(samples=600, epochs=2, local_batch=2, slow_seconds=0.03)
     for _ in range(3):
@@ -290,6 +297,7 @@ def test_the_coordinator_is_killed_and_comes_back(start_run: Any) -> None:
     run.check_exactly_once(run.finish())
 
 
+@pytest.mark.release_check
 def test_more_workers_than_samples_of_a_step(start_run: Any) -> None:
     run = start_run(samples=31, epochs=3, local_batch=2, policy="constant:2", pause_seconds=0.001)
     for _ in range(3):
@@ -298,6 +306,7 @@ def test_more_workers_than_samples_of_a_step(start_run: Any) -> None:
     run.check_exactly_once(run.finish())
 
 
+@pytest.mark.release_check
 def test_the_learning_rate_is_a_function_of_state(start_run: Any) -> None:
     rule = shoal.scaling.Dynamic(reference_batch=2, ramp_steps=6)
     run = start_run(samples=500, epochs=2, local_batch=2, slow_seconds=0.03, scaling=rule)
@@ -311,6 +320,7 @@ def test_the_learning_rate_is_a_function_of_state(start_run: Any) -> None:
     run.check_rates(run.finish())
 
 
+@pytest.mark.release_check
 def test_exact_sums_give_the_same_bits_for_any_number_of_processes(tmp_path: Path) -> None:
     """1, 2, 3 and 4 processes, and a fleet with two joins and a leave: equal weights, bit for bit."""
     board, boards = str(tmp_path / "board"), {}

@@ -15,7 +15,7 @@ from shoal.testing.processes import WorkerProcesses
 from tests.distributed.coordinator import CoordinatorProcess
 from tests.fleet import real_fleet
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300), pytest.mark.release_check]
 
 
 def test_three_real_processes_equal_three_virtual_workers(tmp_path: Path) -> None:

@@ -112,6 +112,7 @@ def test_alone(options):
 
 
 @pytest.mark.parametrize("script", ["idle", "one-sided failures"])
+@pytest.mark.release_check
 def test_all_workers_match(script):
     def worker(world):
         return train({"world": world, "batch_policy": "constant:8"}, accumulation=2)[0]
@@ -493,6 +494,7 @@ def train_with_hooked_counts(fleet, *, gathers_in_steps=True):
 
 
 @pytest.mark.parametrize("missed", range(10))  # the five gathers of each epoch
+@pytest.mark.release_check
 def test_a_worker_that_misses_a_gather_changes_the_hooks_state_once(missed, monkeypatch):
     def run():
         return survivors(2, lambda w: train_with_hooked_counts({"world": w}), ThreadScript())
@@ -513,6 +515,7 @@ def test_a_worker_that_misses_a_gather_changes_the_hooks_state_once(missed, monk
 
 
 @pytest.mark.parametrize("exchange", [2, 7])  # the last step of each epoch
+@pytest.mark.release_check
 def test_a_worker_that_misses_an_epochs_last_step_changes_the_hooks_state_once(exchange):
     def run(world):
         return train_with_hooked_counts({"world": world}, gathers_in_steps=False)

@@ -158,6 +158,7 @@ def test_the_end_runs_again_if_rank_zero_was_not_replaced_in_time(run, tmp_path)
     assert first == repeated
 
 
+@pytest.mark.release_check
 def test_a_refusal_gives_a_command_in_restart_mode_that_works(run, tmp_path):
     output = run("shoal", *ADAPT, SCRIPT, "regrouping", exit_code=2)
     assert "RegroupingTrainer, which regroups its batches" in output

@@ -139,6 +139,7 @@ def impose_growth(monkeypatch):
 @pytest.mark.parametrize(
     ("fit", "planned"), [(fit_lightning, 12), (fit_trainer, 12), (fit_accelerate, 24)]
 )
+@pytest.mark.ci_cases("fit_trainer-12-19", "fit_accelerate-24-None")
 def test_alone_with_changing_workers_and_resumed(
     fit, planned, max_steps, tmp_path, caplog, monkeypatch
 ):

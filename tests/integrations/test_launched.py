@@ -37,6 +37,7 @@ def launch(tmp_path):
     return run
 
 
+@pytest.mark.release_check
 def test_results_equal_those_of_ddp(launch):
     cases = ["bert-ddp", "bert-shoal", "bert-group", "plain_accelerator"]
     cases += [f"accelerate_loop-{kind}" for kind in ("ddp", "shoal", "kill")]
@@ -95,6 +96,7 @@ def test_accelerate_with_a_round_after_each_update_equals_ddp(launch):
 @pytest.mark.parametrize(
     "trigger", ["total-count", pytest.param("background", marks=pytest.mark.release_check)]
 )
+@pytest.mark.release_check
 def test_trainers_follow_the_fleet_if_workers_differ_in_speed(launch, trigger):
     transformers, lightning = launch(
         f"transformers_uneven-{trigger}", f"lightning_uneven-{trigger}"

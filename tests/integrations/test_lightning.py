@@ -224,6 +224,7 @@ def test_one_worker_under_leader():
 
 
 @pytest.mark.parametrize("script", ["idle", "one-sided failures"])
+@pytest.mark.release_check
 def test_all_workers_match_through_early_stopping(script):
     train = partial(fit, max_epochs=5, val_check_interval=4, patience=6)
     strategy = partial(ShoalStrategy, batch_policy="constant:8")
@@ -233,6 +234,7 @@ def test_all_workers_match_through_early_stopping(script):
 
 
 @pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.release_check
 def test_schedulers_follow_the_data_as_the_fleet_grows(drop_last):
     train = partial(fit, accumulate_grad_batches=1, drop_last=drop_last)
     expected, script = outcome(train()), ThreadScript(joins={2: 1})
@@ -269,6 +271,7 @@ def test_a_stop_that_waits_for_min_epochs_survives_a_resume():
 
 
 @pytest.mark.parametrize(("step", "ckpt_path"), [(5, None), (7, "own.ckpt")])
+@pytest.mark.release_check
 def test_resume(step, ckpt_path):
     def crash(trainer, *_):
         if trainer.global_step == step:
@@ -289,6 +292,7 @@ def test_resume(step, ckpt_path):
 
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("when", [{"every_n_epochs": 1}, {"every_n_train_steps": 7}])
+@pytest.mark.ci_cases("when0-1", "when1-1")
 def test_a_checkpoint_written_without_shoal_resumes(when, workers):
     saver = callbacks.ModelCheckpoint("plain", "{step}", save_top_k=-1, **when)
     train = partial(fit, module=Scheduled)
@@ -419,6 +423,7 @@ def test_what_the_save_hooks_omit_is_reported(caplog):
     assert message.startswith("Training changes model.center, which")
 
 
+@pytest.mark.release_check
 def test_what_survives_lightnings_resume_survives_a_resume_and_a_join(caveats, caplog):
     def train(strategy, *extra, **options):
         own = [Average(), callbacks.WeightAveraging(), *extra]
@@ -444,6 +449,7 @@ def test_what_survives_lightnings_resume_survives_a_resume_and_a_join(caveats, c
     )
 
 
+@pytest.mark.release_check
 def test_a_callback_may_load_into_what_its_start_hook_creates():
     def train(strategy, *extra):
         return fit(strategy, extra=[LateCounter(), *extra], patience=0)
@@ -451,6 +457,7 @@ def test_a_callback_may_load_into_what_its_start_hook_creates():
     assert [trainer.callbacks[1].count for trainer in resume_and_join(train)] == [3] * 3
 
 
+@pytest.mark.release_check
 def test_fine_tuning_continues():
     class Unfreezing(callbacks.BaseFinetuning):
         def freeze_before_training(self, module):
@@ -483,6 +490,7 @@ def test_fine_tuning_continues():
 
 
 @pytest.mark.parametrize("every", [0, 2])
+@pytest.mark.ci_cases("2")
 def test_the_loaders_are_those_that_the_run_has_made(every):
     class Data(L.LightningDataModule):
         def __init__(self, offset):
@@ -637,6 +645,7 @@ def test_a_shard_that_setup_may_have_taken_warns(monkeypatch, caplog):
     assert "setup() reads trainer.global_rank" in caplog.text
 
 
+@pytest.mark.release_check
 def test_optimizer_zero_grad_may_keep_zeros():
     class Keeping(Scheduled):
         def __init__(self):
@@ -736,6 +745,7 @@ def test_a_validation_inside_an_accumulation_under_leader():
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.ci_cases("kill and join")
 def test_all_workers_validate_and_stop_inside_an_accumulation(script):
     train = partial(fit, max_epochs=5, val_check_interval=3, patience=9)
     strategy = partial(ShoalStrategy, batch_policy="constant:8")
@@ -756,6 +766,7 @@ def test_two_workers_validate_inside_an_accumulation_as_under_ddp(monkeypatch):
 
 
 @pytest.mark.parametrize(("samples", "fraction"), [(28, 0.5), (28, 1.0), (32, 0.4)])
+@pytest.mark.release_check
 def test_a_fraction_of_an_epoch_is_rounded_as_under_ddp(samples, fraction, monkeypatch):
     data = TensorDataset(*DATA[:samples])
     train = partial(fit_in_order, data=data, val_check_interval=fraction, accumulate_grad_batches=1)
@@ -765,6 +776,7 @@ def test_a_fraction_of_an_epoch_is_rounded_as_under_ddp(samples, fraction, monke
         assert_close(outcome(trainer)["history"], expected)
 
 
+@pytest.mark.release_check
 def test_a_checkpoint_from_inside_an_accumulation_resumes():
     saver = callbacks.ModelCheckpoint("own", "{step}", save_top_k=-1)
     train = partial(fit, module=Scheduled, val_check_interval=3)
@@ -812,6 +824,7 @@ def test_callbacks_can_be_copied_during_a_fit():
     assert copier.twin.trainer.global_step == 5
 
 
+@pytest.mark.release_check
 def test_schedules_are_planned_as_under_ddp(monkeypatch):
     train = partial(fit_in_order, module=Scheduled, data=TensorDataset(*DATA[:32]))
     expected = outcome(train(accumulate_grad_batches=4))
@@ -862,6 +875,7 @@ class Counting(Regression):
 
 
 @pytest.mark.parametrize("interval", [1.0, 0.5])
+@pytest.mark.release_check
 def test_the_workers_divide_the_validation(interval):
     train = partial(fit, module=Counting, val_batch=4, val_check_interval=interval, max_epochs=1)
     strategy = partial(ShoalStrategy, batch_policy="constant:8")
@@ -874,6 +888,7 @@ def test_the_workers_divide_the_validation(interval):
 
 
 @pytest.mark.parametrize("split", [None, True])
+@pytest.mark.ci_cases("True")
 def test_a_module_that_keeps_its_outputs_sees_the_whole_set(split):
     class Keeping(Counting):
         def on_validation_epoch_end(self):
@@ -932,6 +947,7 @@ def test_all_gather_carries_gradients():
 
 @pytest.mark.parametrize("hook", ["on_validation_batch_start", "save"])
 @pytest.mark.parametrize("step", [2, 5])
+@pytest.mark.release_check
 def test_the_best_checkpoint_survives_a_kill(hook, step):
     def run(world):
         class Dying(Regression):
@@ -1036,6 +1052,7 @@ fit_manually = partial(
     ("module", "max_steps"), [(Adversarial, -1), (Adversarial, 7), (Searching, 4)]
 )
 @pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.ci_cases("1-Adversarial--1", "1-Adversarial-7", "1-Searching-4")
 def test_the_modules_own_updates_use_the_global_gradient(module, max_steps, workers):
     train = partial(fit_manually, module=module, max_steps=max_steps, patience=0)
     expected = outcome(train(batch_size=4 * workers))
@@ -1044,6 +1061,7 @@ def test_the_modules_own_updates_use_the_global_gradient(module, max_steps, work
 
 
 @pytest.mark.parametrize("script", ["idle", "one-sided failures"])
+@pytest.mark.release_check
 def test_several_optimizers_survive_failures(script):
     train = partial(fit_manually, module=Adversarial)
     strategy = partial(ShoalStrategy, batch_policy="constant:4")
@@ -1066,6 +1084,7 @@ def test_updates_are_undone_when_a_worker_is_lost_between_them():
 
 
 @pytest.mark.parametrize("module", [EndingEarly, Iterating])
+@pytest.mark.release_check
 def test_unusual_batches_on_several_workers(module):
     strategy = partial(ShoalStrategy, batch_policy="constant:4")
     train = partial(fit, module=module, accumulate_grad_batches=1, patience=0)

@@ -182,6 +182,7 @@ def accelerate_hooks(world):
         accelerate_hooks,
     ],
 )
+@pytest.mark.ci_cases("accelerate_object", "accelerate_hooks")
 def test_what_only_rank_0_updates_survives_it(train):
     lost, primary, joiner = run_workers(3, train, LOSS_OF_RANK_0)
     assert lost == Ended("killed")

@@ -165,6 +165,7 @@ RUNS = {
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.ci_cases("lightning-link", "transformers", "accelerate-best")
 def test_files_are_those_of_an_undisturbed_run(name, tmp_path_factory):
     def run(*attempts):
         with chdir(tmp_path_factory.mktemp("rewind")):

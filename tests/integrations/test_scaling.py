@@ -62,6 +62,7 @@ def test_the_rule_composes_with_the_frameworks_scheduler(fit, kind, tmp_path, mo
 
 
 @pytest.mark.parametrize("kinds", [("sgd", "sgd"), ("sgd", "adamw")])
+@pytest.mark.release_check
 def test_lightnings_manual_optimization_is_scaled(kinds, tmp_path):
     import lightning
 
@@ -135,6 +136,7 @@ def stop_and_resume_alone(fit, monkeypatch):
 
 @pytest.mark.parametrize("max_steps", [None, 20])
 @pytest.mark.parametrize("schedule", ["exponential", "planned by size", "fixed plan"])
+@pytest.mark.ci_cases("exponential-20")
 def test_accelerate_keeps_its_schedule_in_a_resume_at_another_size(
     schedule, max_steps, tmp_path, monkeypatch
 ):

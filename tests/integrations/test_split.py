@@ -62,6 +62,7 @@ class TokenSum(test_transformers.Regression):
 
 @accumulations
 @pytest.mark.parametrize("model", [test_transformers.Regression, TokenSum])
+@pytest.mark.release_check
 def test_a_trainer_has_the_same_weights_and_logs(model, accumulation):
     data = test_transformers.DATA[:30]
     if model is TokenSum:
@@ -110,6 +111,7 @@ class Manual(Averaging):
     ],
     ids=lambda options: ",".join(options),
 )
+@pytest.mark.ci_cases("accumulate_grad_batches,drop_last")
 def test_lightning_runs_its_hooks_once_per_batch(options, caplog):
     options = {"module": Averaging, **options}
 

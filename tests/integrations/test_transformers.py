@@ -167,6 +167,7 @@ class Halving(Trainer):
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.ci_cases("one-sided failures")
 def test_the_log_has_the_loss_that_training_step_returns(script):
     def worker(world):
         trainer = elastic(build(kind=Halving), world=world, batch_policy="constant:8")
@@ -178,6 +179,7 @@ def test_the_log_has_the_loss_that_training_step_returns(script):
         assert_close(outcome(trainer), expected)
 
 
+@pytest.mark.release_check
 def test_a_returned_loss_has_the_weight_of_its_part_of_a_split_batch():
     def list_losses(kind):
         def worker(world):
@@ -209,6 +211,7 @@ def test_one_worker_under_leader():
 
 
 @pytest.mark.parametrize("script", ["idle", "one-sided failures"])
+@pytest.mark.release_check
 def test_all_workers_match_through_early_stopping(script):
     def worker(world):
         return train({"world": world, "batch_policy": "constant:8"}, patience=5)
@@ -221,6 +224,7 @@ def test_all_workers_match_through_early_stopping(script):
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.release_check
 def test_all_workers_count_the_operations_of_every_batch(script):
     class Counted(Regression):
         main_input_name = "x"
@@ -240,6 +244,7 @@ def test_all_workers_count_the_operations_of_every_batch(script):
         assert_close(outcome(trainer), outcome(expected))
 
 
+@pytest.mark.release_check
 def test_the_schedule_spans_the_run_as_the_fleet_grows():
     def worker(world):
         return train({"world": world}, gradient_accumulation_steps=1)
@@ -385,6 +390,7 @@ def test_a_shuffled_run_has_the_order_of_trainer():
     assert_close(outcome(train({}, **options)), outcome(train(**options)))
 
 
+@pytest.mark.release_check
 def test_a_run_that_began_in_shoals_order_keeps_it():
     """A seed gives that order, which every run had up to 0.6."""
     options = {"train_sampling_strategy": "random"}
@@ -428,6 +434,7 @@ def test_the_arguments_give_the_global_batch(policy, size, monkeypatch):
 
 
 @pytest.mark.parametrize(("step", "workers"), [(4, 1), (8, 1), (10, 1), (4, 2)])
+@pytest.mark.ci_cases("8-1", "10-1")
 def test_a_checkpoint_written_without_shoal_resumes(step, workers):
     expected = train()
 
@@ -496,6 +503,7 @@ MASKED = [
 @pytest.mark.parametrize(
     ("workers", "policy"), [(2, "constant:16"), (3, "constant:16"), (2, "proportional")]
 )
+@pytest.mark.release_check
 def test_the_loss_has_trainers_own_scale(uses_count, workers, policy, monkeypatch):
     def run(fleet, **options):
         trainer = build(fleet, data=data, model=Tokens(uses_count), warmup_steps=2, **options)
@@ -523,6 +531,7 @@ class Kill(TrainerCallback):
 
 @pytest.mark.parametrize("event", ["on_prediction_step", "on_evaluate"])
 @pytest.mark.parametrize("step", [2, 6])
+@pytest.mark.ci_cases("2-on_prediction_step")
 def test_the_best_model_survives_a_kill(event, step):
     def run(fleet, world=None):
         def best(p):
@@ -568,6 +577,7 @@ def test_the_workers_divide_the_evaluation():
         assert_close(result[1:], expected)
 
 
+@pytest.mark.release_check
 def test_elastic_keeps_a_subclass_and_its_gathers_are_global():
     class Counting(Trainer):
         samples = 0
@@ -597,6 +607,7 @@ def test_fp16_scales_the_loss_and_skips_the_schedule_after_an_overflow():
     assert 0 < skipped == 12 - trainer.lr_scheduler.last_epoch < 12
 
 
+@pytest.mark.release_check
 def test_a_second_train_is_as_in_trainer():
     trainers = train({}), train()
     for trainer in trainers:

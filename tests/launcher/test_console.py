@@ -141,6 +141,7 @@ def run_in_terminal(directory, script, *options):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", ["w0", "w1"])
+@pytest.mark.ci_cases("w1")
 def test_script_has_a_terminal_and_a_debugger(tmp_path, name):
     script = WORKER + (
         "print('terminal', sys.stdout.isatty(), sys.stderr.isatty(), os.get_terminal_size().columns)\n"
@@ -166,6 +167,7 @@ def test_script_has_a_terminal_and_a_debugger(tmp_path, name):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", ["1", "2:2"])
+@pytest.mark.release_check
 def test_repeated_out_of_memory_ends_the_run_with_advice(tmp_path, workers):
     script = WORKER + (
         "class OutOfMemoryError(RuntimeError): pass\n"

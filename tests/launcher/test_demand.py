@@ -146,6 +146,7 @@ if fleet.is_primary:
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_real_run_grows_and_equals_plain_pytorch_after_a_kill_and_a_resume(run, tmp_path):
     import torch
 

@@ -183,6 +183,7 @@ def test_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_worker_runs_without_its_log(run, tmp_path):
     one = run(TRAIN, "--workers", "2")
     one.until_at_work("w0", "w1")
@@ -216,6 +217,7 @@ def test_failed_spawn_is_retried(run, tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_closed_stdout_does_not_fail_the_run(tmp_path):
     (tmp_path / "train.py").write_text(TRAIN)
     (tmp_path / "finish").touch()
@@ -237,6 +239,7 @@ def test_closed_stdout_does_not_fail_the_run(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_agent_rejects_an_unusable_directory(run, tmp_path):
     one = run(TRAIN, "--workers", "1")
     one.until_at_work("w0")

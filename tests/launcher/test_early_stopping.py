@@ -53,6 +53,7 @@ def test_late_workers_wait_for_a_remote_worker_that_is_still_saving():
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_clean_exit_without_a_finish_event_dismisses_local_and_remote_workers(run, tmp_path):
     script = (
         WORKER
@@ -84,6 +85,7 @@ else:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("workers", "code"), [("1", 0), ("2", 1)])
+@pytest.mark.release_check
 def test_script_without_init_is_reported_once(run, workers, code):
     launched = run("", "--workers", workers)
     assert launched.wait() == code
@@ -142,6 +144,7 @@ fleet.save(here / f"saved-{{name}}")
         pytest.param("shoal.sync.Leader(sync_every=2)", ("--groups", "2"), id="groups"),
     ],
 )
+@pytest.mark.release_check
 def test_break_completes_the_run_and_resume_continues_it(run, tmp_path, sync, options):
     script = TRAIN.format(sync=sync)
     stopped = run(script, "--workers", "2", *options)
@@ -165,6 +168,7 @@ def test_break_completes_the_run_and_resume_continues_it(run, tmp_path, sync, op
 
 @pytest.mark.processes
 @pytest.mark.parametrize("failure", ["1 / 0", "os.kill(os.getpid(), 9)"])
+@pytest.mark.release_check
 def test_remote_failure_after_training_fails_the_run(run, tmp_path, failure):
     script = f"{WORKER}\ntrain()\n" + (
         "if link.name == 'x1':\n"

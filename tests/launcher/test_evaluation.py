@@ -9,7 +9,7 @@ import pytest
 
 from tests.launcher.supervised import Run, until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.release_check]
 
 TRAIN = """
 import os, time

@@ -40,12 +40,14 @@ print("the script went on")
 
 
 @pytest.mark.parametrize(("past_loop", "code"), [(False, 0), (True, 1)])
+@pytest.mark.release_check
 def test_a_crash_counts_where_it_happened(run, past_loop, code):
     one = run(WORKER + SLOW_CRASH.replace("PAST_LOOP", str(past_loop)), "--workers", "2")
     assert one.wait() == code
     assert "crash" in [row["reason"] for row in one.events("worker_exited")]
 
 
+@pytest.mark.release_check
 def test_a_run_whose_workers_exit_before_the_final_model_fails(run):
     one = run(WORKER + 'report(1)\nlink.event({"kind": "describe"})\nlink.close()')
     assert one.wait() == 1

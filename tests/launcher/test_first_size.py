@@ -104,6 +104,7 @@ def undisturbed(tmp_path_factory):
     return weights
 
 
+@pytest.mark.release_check
 def test_resumes_on_fewer_and_more_workers_see_the_first_size(tmp_path, undisturbed):
     launches = [
         train(tmp_path, "--workers", 3, reads_rank=True, stop=3),
@@ -116,6 +117,7 @@ def test_resumes_on_fewer_and_more_workers_see_the_first_size(tmp_path, undistur
     assert [line for _, log in launches for line in list_warnings(log)] == []
 
 
+@pytest.mark.release_check
 def test_a_restart_at_step_zero_keeps_the_first_launchs_settings(tmp_path):
     """One worker leaves and the other is killed, before any checkpoint. Each start draws a new seed."""
     (tmp_path / "train.py").write_text(RESTARTS_AT_ZERO)
@@ -138,6 +140,7 @@ def test_no_step_runs_without_a_worker_that_started_as_rank_zero(tmp_path, undis
 
 
 @pytest.mark.parametrize("sync", [False, True], ids=["steps", "rounds"])
+@pytest.mark.ci_cases("rounds")
 def test_a_new_rank_zero_that_dies_at_once_costs_no_other_survivor(tmp_path, undisturbed, sync):
     """The pauses leave the supervisor time to restart the last worker, which it must not do."""
     faults = {"reads_rank": True, "logs": False, "pause": 0.2, "w0": 5, "w3": "first"}
@@ -186,6 +189,7 @@ for i, x in enumerate(fleet.steps(torch.ones(6000, 1), local_batch=3, max_sample
 """
 
 
+@pytest.mark.release_check
 def test_a_join_waits_for_the_update_of_an_accumulation(tmp_path):
     """Each update adds 1 to the weight, if all of its batches had one world size."""
     (tmp_path / "train.py").write_text(ACCUMULATING)

@@ -62,6 +62,7 @@ def train_plain():
 @pytest.mark.parametrize(
     ("fault", "workers", "first"), [("kill", ["w1", "w2"], "w0"), ("stop", ["w2", "w3"], "w2")]
 )
+@pytest.mark.ci_cases("stop-workers1-w2")
 def test_a_replacement_and_a_resume_find_the_current_fleet(tmp_path, fault, workers, first):
     (tmp_path / "train.py").write_text(SCRIPT)
     command = ["--workers", "2:2", tmp_path / "train.py", tmp_path / "by-", fault]

@@ -33,6 +33,7 @@ def test_heartbeat_timeout_grows_at_once_and_shrinks_later():
     ("options", "expected"),
     [([], {}), (["--timeout=heal=9", "--join-timeout=30"], {"heal": 9, "join": 30})],
 )
+@pytest.mark.release_check
 def test_workers_receive_the_timeout_options(run, options, expected):
     one = run(
         WORKER + "link.event({'kind': 'note', 'set': link.state.timeouts})\ntrain()", *options
@@ -85,6 +86,7 @@ def test_start_is_refused_with_too_few_open_files(run):
     assert not one.run_dir.exists()
 
 
+@pytest.mark.release_check
 def test_growth_is_refused_with_too_few_open_files(run):
     one = run(TRAIN, "--workers=2", place=with_open_files(40, 128))
     one.until_at_work("w0", "w1")

@@ -28,6 +28,7 @@ def script(tmp_path, text):
 KILL_GROUP_1 = "[[event]]\nat_step=5\nkill=1\nname='w1'\n[[event]]\nat_step=20\nkill=1\nname='w3'"
 
 
+@pytest.mark.release_check
 def test_killed_worker_is_replaced_in_its_group_and_each_group_has_a_quorum(run):
     worker_source = WORKER + (
         "row = {'group': link.group, 'groups': link.groups, 'env': os.environ['SHOAL_GROUP']}\n"
@@ -51,6 +52,7 @@ def test_killed_worker_is_replaced_in_its_group_and_each_group_has_a_quorum(run)
     assert [group["workers"] for group in summary["groups"]] == [["w0", "w2"], ["w1", "w3", "w4"]]
 
 
+@pytest.mark.release_check
 def test_next_worker_fills_an_empty_group(run, tmp_path):
     options = ["--groups", "2", "--workers", "4", "--script", script(tmp_path, KILL_GROUP_1)]
     one = run(TRAIN, *options)
@@ -77,6 +79,7 @@ def test_next_worker_fills_an_empty_group(run, tmp_path):
     assert [group["times_empty"] for group in summary["groups"]] == [0, 1]
 
 
+@pytest.mark.release_check
 def test_rebalance_leave(run, tmp_path):
     options = ["--groups", "2", "--workers", "1:4", "--rebalance", "leave"]
     one = run(TRAIN, *options, "--script", script(tmp_path, KILL_GROUP_1))

@@ -217,6 +217,7 @@ def test_a_wrong_limit_is_refused(monkeypatch, text):
 
 @pytest.mark.parametrize("is_local", [False, True], ids=["all-reduce", "local steps"])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_a_fleet_bounds_its_own_metrics(tmp_path, is_local):
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)

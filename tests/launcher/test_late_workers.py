@@ -41,6 +41,7 @@ def at_barrier(one, name):
     return any(m["name"] == name and m.get("at_barrier") for m in one.control("status")["members"])
 
 
+@pytest.mark.release_check
 def test_shrinking_dismisses_starting_workers(run, tmp_path):
     one = run(STEPWISE + "\ntrain()\n", "--workers", "3")
     for name in ("w0", "w1", "w2"):
@@ -62,6 +63,7 @@ def test_shrinking_dismisses_starting_workers(run, tmp_path):
     assert one.err == ""
 
 
+@pytest.mark.release_check
 def test_unneeded_worker_exits_0(run, tmp_path):
     waits = WORKER + (
         "from shoal.errors import ResumableStop\n"
@@ -86,6 +88,7 @@ def test_unneeded_worker_exits_0(run, tmp_path):
     assert ends(one)["w2"] == (75, "stopped")
 
 
+@pytest.mark.release_check
 def test_shrinking_dismisses_a_starting_remote_worker(run, tmp_path):
     one = run(STEPWISE + "\ntrain()\n", "--workers", "1")
     (tmp_path / "w0-hello").touch()
@@ -103,6 +106,7 @@ def test_shrinking_dismisses_a_starting_remote_worker(run, tmp_path):
     assert one.wait() == 0
 
 
+@pytest.mark.release_check
 def test_finish_dismisses_local_and_remote_workers(run, tmp_path):
     one = run(WAITS_TO_JOIN, "--workers", "1")
     one.until_at_work("w0")

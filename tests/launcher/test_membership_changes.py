@@ -26,6 +26,7 @@ def script(tmp_path, text):
     return str(tmp_path / "script.toml")
 
 
+@pytest.mark.release_check
 def test_resize_grows_and_shrinks_the_newest_first(run, capsys):
     one = run(TRAIN, "--workers", "1:3")
     one.until_at_work("w0", "w1", "w2")
@@ -48,6 +49,7 @@ def test_resize_grows_and_shrinks_the_newest_first(run, capsys):
     assert "not running" in capsys.readouterr().err
 
 
+@pytest.mark.release_check
 def test_script_plays_joins_kills_and_leaves_without_replacements(run, tmp_path):
     events = """
     [[event]]
@@ -70,6 +72,7 @@ def test_script_plays_joins_kills_and_leaves_without_replacements(run, tmp_path)
     assert set(one.pids()) == {"w0", "w1", "w2"}
 
 
+@pytest.mark.release_check
 def test_scripted_leave_is_graceful(run, tmp_path):
     one = run(
         TRAIN, "--workers", "2", "--script", script(tmp_path, "[[event]]\nat_step=5\nleave=1")
@@ -127,6 +130,7 @@ def test_worker_stuck_in_its_own_step_is_killed(run):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.release_check
 def test_stop_signal_drains_and_exits_75(run, number):
     one = run(TRAIN, "--workers", "2")
     one.until_at_work("w0", "w1")
@@ -137,6 +141,7 @@ def test_stop_signal_drains_and_exits_75(run, number):
     assert (summary["resumable"], summary["exit_code"]) == (True, 75)
 
 
+@pytest.mark.release_check
 def test_second_interrupt_kills_at_once(run):
     deaf = WORKER + "def leave(): pass\ntrain()\n"
     one = run(deaf)
@@ -151,6 +156,7 @@ def test_second_interrupt_kills_at_once(run):
 
 
 @pytest.mark.parametrize(("deaf", "status"), [("w0 w1", 1), ("w1", 75)])
+@pytest.mark.release_check
 def test_worker_is_killed_after_the_drain_timeout(run, deaf, status):
     """Without a graceful leave there is no final checkpoint, so the exit code is not 75."""
     stays = WORKER + (
@@ -166,6 +172,7 @@ def test_worker_is_killed_after_the_drain_timeout(run, deaf, status):
     assert codes(one)["w0"] == ((75, "stopped") if status == 75 else (-9, "drain"))
 
 
+@pytest.mark.release_check
 def test_drain_terminates_unconnected_workers(run):
     one = run("import time\nprint('loading', flush=True)\ntime.sleep(600)\n")
     until(lambda: "loading" in one.out, "the start")
@@ -187,6 +194,7 @@ def test_notice_stops_all_or_the_named_workers(run, tmp_path):
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
+@pytest.mark.release_check
 def test_signal_to_one_worker_lets_it_leave(run, number):
     one = run(TRAIN, "--workers", "2")
     one.until_at_work("w0", "w1")
@@ -252,6 +260,7 @@ def test_edited_script_causes_a_warning(run, tmp_path):
     assert len(shown) == 1 and shown[0].startswith("shoal: train.py has changed since")
 
 
+@pytest.mark.release_check
 def test_remote_divergence_fails_the_run(run, tmp_path):
     """Only remote workers remain, so their divergence must stop the run."""
     diverges = WORKER + (
@@ -367,6 +376,7 @@ def test_finished_run_does_not_wait_for_a_machine_that_is_gone(run, tmp_path):
     assert codes(one)["x1"] == (-9, "lost")
 
 
+@pytest.mark.release_check
 def test_killed_agent_leaves_no_orphans(run, tmp_path):
     one = run(TRAIN, "--workers", "1", "--hang-seconds", "2")
     one.until_at_work("w0")
@@ -384,6 +394,7 @@ def test_killed_agent_leaves_no_orphans(run, tmp_path):
     assert one.wait() == 0
 
 
+@pytest.mark.release_check
 def test_new_worker_waits_for_the_local_rank_of_a_leaver(run, tmp_path):
     slow_to_leave = WORKER + (
         "link.event({'kind': 'rank', 'local_rank': os.environ['LOCAL_RANK']})\n"

@@ -31,6 +31,7 @@ def python(*arguments):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("module", ["project.tasks.train", "project"])
+@pytest.mark.ci_cases("project.tasks.train")
 def test_a_worker_sees_what_python_m_sees(tmp_path, module):
     expected = python(module, "-m", "x").stdout
     run = python("shoal", "run", "--no-report", "-m", module, "-m", "x")

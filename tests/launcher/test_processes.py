@@ -24,6 +24,7 @@ from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, is_running, stop, 
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.release_check
 def test_complete_run(run, tmp_path):
     late = WORKER.replace(
         "link = connect()",
@@ -98,6 +99,7 @@ def test_shared_memory_is_freed_after_the_supervisor_is_killed():
     assert not path.exists()
 
 
+@pytest.mark.release_check
 def test_killed_supervisor_leaves_no_orphans(run, tmp_path):
     parent = WORKER + (
         "import multiprocessing\n"
@@ -122,6 +124,7 @@ def test_killed_supervisor_leaves_no_orphans(run, tmp_path):
     assert again.wait() == 0
 
 
+@pytest.mark.release_check
 def test_killed_worker_is_replaced_and_its_children_die(run, tmp_path):
     parent = WORKER + (
         "import subprocess\n"
@@ -150,6 +153,7 @@ def test_killed_worker_is_replaced_and_its_children_die(run, tmp_path):
     assert summary["workers"] == {"w0": -9, "w1": -9, "w2": -9, "w3": 0, "w4": 0}
 
 
+@pytest.mark.release_check
 def test_broken_script_ends_with_one_traceback(run):
     one = run("def broken():\n    raise KeyError('nothing here')\n\nbroken()\n", "--workers", "3")
     assert one.wait() == 1
@@ -237,6 +241,7 @@ def test_open_files_are_flushed_at_exit(tmp_path):
     assert found == {"plain": "text", "raw": "bytes", "rows": "last", "kept": "cycle"}
 
 
+@pytest.mark.release_check
 def test_repeated_failures_exhaust_restarts(run):
     again = WORKER + "if link.name != 'w0':\n    os.abort()\ntrain()\n"
     one = run(again, "--workers", "2", "--max-restarts", "2")
@@ -248,6 +253,7 @@ def test_repeated_failures_exhaust_restarts(run):
     assert json.loads((one.run_dir / "summary.json").read_text())["workers"]["w0"] == 0
 
 
+@pytest.mark.release_check
 def test_survivor_that_crashes_is_counted(run):
     crash = WORKER + (
         "def work(step):\n"
@@ -264,6 +270,7 @@ def test_survivor_that_crashes_is_counted(run):
     assert (summary["respawns"], summary["restarts_of_survivors"]) == (1, 1)
 
 
+@pytest.mark.release_check
 def test_repeated_script_error_fails_the_run(run):
     wrong = WORKER + (
         "def work(step):\n    report(step)\n    if step == 20:\n        {}['missing']\ntrain()\n"
@@ -275,6 +282,7 @@ def test_repeated_script_error_fails_the_run(run):
     assert [row["error"] for row in ends] == ["KeyError: 'missing'"] * 2
 
 
+@pytest.mark.release_check
 def test_script_runs_as_main(run, tmp_path):
     (tmp_path / "beside.py").write_text("value = 7\n")
     one = run(
@@ -295,6 +303,7 @@ def test_script_runs_as_main(run, tmp_path):
     assert "got Thing 14 True" in one.out
 
 
+@pytest.mark.release_check
 def test_below_the_minimum_and_out_of_restarts_the_run_stops_resumable(run):
     one = run(TRAIN, "--workers", "2:2", "--max-restarts", "0")
     one.until_at_work("w0", "w1")
@@ -311,6 +320,7 @@ def test_below_the_minimum_and_out_of_restarts_the_run_stops_resumable(run):
     ("error", "shown", "released"),
     [("another model", "shoal: another model", []), (f"{UNUSABLE_DEVICE} No GPU", "No GPU", [1])],
 )
+@pytest.mark.ci_cases("This worker cannot use its device. No GPU-No GPU-released1")
 def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run, error, shown, released):
     joiners = WORKER + (
         "from shoal.errors import ResumableStop, UsageError\n"
@@ -334,6 +344,7 @@ def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run, error, shown, r
     assert summary["restarts_of_survivors"] == 0
 
 
+@pytest.mark.release_check
 def test_local_ranks_are_unique(run):
     placed = WORKER + ("link.event({'kind': 'note', 'place': os.environ['LOCAL_RANK']})\ntrain()\n")
     one = run(placed, "--workers", "3", environment={"LOCAL_RANK": "7"})
@@ -350,6 +361,7 @@ def test_local_ranks_are_unique(run):
     }
 
 
+@pytest.mark.release_check
 def test_usage_error_is_one_line_and_leaves_nothing(run):
     mistake = PRELUDE + (
         "from shoal.errors import UsageError\nraise UsageError('batch_size = 3; not this one')\n"
@@ -383,6 +395,7 @@ def test_a_refused_start_keeps_its_logs_and_can_be_repeated(run):
 
 
 @pytest.mark.parametrize(("error", "code"), [("RuntimeError", 1), ("ResumableStop", 75)])
+@pytest.mark.release_check
 def test_a_failed_start_ends_with_its_cause(run, error, code):
     one = run(NOISY_FAILURE.format(error))
     assert one.wait() == code
@@ -396,6 +409,7 @@ def test_a_start_that_crashes_ends_with_the_signal(run):
     assert one.err.endswith(" was killed by SIGABRT.\n")
 
 
+@pytest.mark.release_check
 def test_usage_error_at_resume_leaves_the_run_unchanged(run, tmp_path):
     one = run(TRAIN)
     one.until_at_work("w0")
@@ -409,6 +423,7 @@ def test_usage_error_at_resume_leaves_the_run_unchanged(run, tmp_path):
     assert after == before
 
 
+@pytest.mark.release_check
 def test_diverged_run_stops_all_workers_with_one_line(run):
     diverged = WORKER + (
         "from shoal.errors import DivergedError\n"
@@ -429,6 +444,7 @@ def test_diverged_run_stops_all_workers_with_one_line(run):
     assert ends == {"w0": "diverged", "w1": "diverged"}
 
 
+@pytest.mark.release_check
 def test_log_text_does_not_turn_a_crash_into_divergence(run):
     looks = WORKER + "print('shoal: all is well', flush=True)\nsys.exit(1)\n"
     one = run(looks, "--workers", "1", "--max-restarts", "0")
@@ -436,6 +452,7 @@ def test_log_text_does_not_turn_a_crash_into_divergence(run):
     assert [row["reason"] for row in one.events("worker_exited")] == ["crash"]
 
 
+@pytest.mark.release_check
 def test_failure_after_the_end_of_training_is_a_failure(run):
     after = TRAIN + "if link.name == 'w1':\n    raise OSError('cannot save')\n"
     one = run(after, "--workers", "2")
@@ -446,6 +463,7 @@ def test_failure_after_the_end_of_training_is_a_failure(run):
     assert one.events("respawn") == []
 
 
+@pytest.mark.release_check
 def test_resume_uses_new_worker_names(run, tmp_path):
     seen = WORKER + (
         "link.event({'kind': 'note', 'resume': os.environ.get('SHOAL_RESUME')})\ntrain()\n"
@@ -466,6 +484,7 @@ def test_resume_uses_new_worker_names(run, tmp_path):
     assert summary["workers"] == {"w0": 75, "w1": 75, "w2": 0}
 
 
+@pytest.mark.release_check
 def test_worker_of_other_versions_is_refused(run):
     other = WORKER.replace(
         "link = connect()",
@@ -489,6 +508,7 @@ def test_worker_with_another_token_is_refused(run):
     assert "token does not match" in one.err
 
 
+@pytest.mark.release_check
 def test_busy_port_or_directory_is_rejected(run, tmp_path):
     one = run(TRAIN)
     one.until_at_work("w0")

@@ -203,6 +203,7 @@ def test_only_the_hung_worker_is_killed(run, tmp_path):
     }
 
 
+@pytest.mark.release_check
 def test_unneeded_worker_never_joins(run):
     more = (
         "def between(epoch):\n"

@@ -84,6 +84,7 @@ def test_checkpoints_are_ordered_by_number_and_belong_to_the_run(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_kill_and_resizes_restart_all_ranks_from_the_newest_checkpoint(run, tmp_path):
     options = ("--workers", "1:3", *RESUME, "--resume-from", f"{tmp_path}/step_*")
     launched = run(make_script(), *options)
@@ -134,6 +135,7 @@ def test_a_stop_lets_the_script_save_and_a_resume_continues_from_there(run, tmp_
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_an_error_ends_the_run_after_max_restarts_and_is_shown(run):
     script = make_script(after="if rank == 1: raise ValueError('bad sample')")
     launched = run(script, "--workers", "2", "--max-restarts", "2", "--resume-args", "")
@@ -145,6 +147,7 @@ def test_an_error_ends_the_run_after_max_restarts_and_is_shown(run):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_script_that_never_starts_is_given_up_early(run):
     launched = run("raise ImportError", "--resume-args=")
     assert launched.wait() == 1
@@ -163,6 +166,7 @@ def test_an_incomplete_checkpoint_gives_way_to_the_one_before(run, tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_failure_after_another_rank_has_finished_is_not_restarted(run):
     after = "if rank == 1: sys.exit()\nwhile not (here / 'fail').exists(): time.sleep(0.02)\n1 / 0"
     launched = run(make_script(after=after), "--workers", "2", "--resume-args", "")
@@ -173,6 +177,7 @@ def test_a_failure_after_another_rank_has_finished_is_not_restarted(run):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_run_is_not_finished_if_its_last_rank_has_to_leave(run):
     launched = run(make_script(after="if rank: sys.exit()"), "--workers", "2", "--resume-args=")
     launched.until_events("worker_exited", 1)
@@ -181,6 +186,7 @@ def test_a_run_is_not_finished_if_its_last_rank_has_to_leave(run):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_saving_the_same_state_again_is_no_progress(run, tmp_path):
     script = make_script(after="(here / 'last').write_text('same'); raise ValueError")
     options = ("--resume-args=-r", "--resume-from", f"{tmp_path}/last", "--max-restarts", "1")
@@ -190,6 +196,7 @@ def test_saving_the_same_state_again_is_no_progress(run, tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_suspended_rank_is_killed(run):
     launched = run(make_script(), "--workers", "2", "--hang-seconds", "2", "--resume-args", "")
     os.kill(await_ranks(launched, 0, 2)[1]["pid"], signal.SIGSTOP)
@@ -198,6 +205,7 @@ def test_a_suspended_rank_is_killed(run):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_an_import_that_parses_the_arguments_sees_those_of_the_restart(run, tmp_path):
     (tmp_path / "settings.py").write_text("import sys\nARGUMENTS = sys.argv[1:]\n")
     script = "import settings\n" + make_script(before="start['parsed'] = settings.ARGUMENTS")
@@ -207,6 +215,7 @@ def test_an_import_that_parses_the_arguments_sees_those_of_the_restart(run, tmp_
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_another_machine_joins_fails_and_is_lost(run, tmp_path):
     first = run(make_script(), "--workers", "2", "--lease-seconds", "1", "--resume-args", "")
     await_ranks(first, 0, 2)
@@ -225,6 +234,7 @@ def test_another_machine_joins_fails_and_is_lost(run, tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.ci_cases("15")
 def test_another_machine_takes_over(run, tmp_path, signum):
     options = ("--auto-resume", "--lease-seconds", "1", "--sigterm-is-notice", "--resume-args=-r")
     first = run(make_script(), *options)
@@ -303,6 +313,7 @@ def test_placeholders_reach_a_joined_machine_and_survive_a_takeover_and_a_resume
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_braces_are_the_scripts_own_without_a_local_batch(run):
     arguments = ["--name=run-{workers}", "{accumulation}"]
     launched = run(make_script(), "--resume-args={workers}", arguments=arguments)

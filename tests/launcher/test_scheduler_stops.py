@@ -28,6 +28,7 @@ CREATES_GROUP = REPORTS_STEPS + "client.call('process_group', {'name': start['SH
         pytest.param(0, "SIGHUP", "SIGTERM", marks=pytest.mark.release_check),
     ],
 )
+@pytest.mark.ci_cases("1-SIGUSR2-SIGUSR2")
 def test_a_late_machine_gets_a_rank_and_all_ranks_get_a_launchers_signal(
     run, tmp_path, machine, sent, received
 ):
@@ -57,6 +58,7 @@ def test_a_stop_that_has_to_kill_is_resumable_and_says_whether_it_has_saved(run,
     assert [end["has_progressed"] for end in launched.events("end")] == [True, False]
 
 
+@pytest.mark.release_check
 def test_a_script_that_keeps_being_killed_has_not_progressed(run):
     script = make_script(before=f"{REPORTS_STEPS}os.kill(os.getpid(), 9)\n")
     launched = run(script, "--max-restarts=1")

@@ -61,6 +61,7 @@ def test_replacements_other_machines_and_resumes_start_equal(run, tmp_path, monk
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_torch_is_seeded_when_the_script_imports_it(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(
@@ -146,6 +147,7 @@ for step in fleet.updates(1):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_unseeded_generators_draw_each_ranks_own_batches_in_updates(run, tmp_path):
     launched = run(UPDATES, "--workers", "2:2")
     assert launched.wait() == 0, launched.err

@@ -88,6 +88,7 @@ def read_ranks(directory):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
+@pytest.mark.release_check
 def test_a_rank_has_the_variables_and_generators_that_torchrun_gives_it(tmp_path):
     theirs, ours = tmp_path / "torchrun", tmp_path / "shoal"
     torchrun = ("torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d")
@@ -115,6 +116,7 @@ def test_a_rank_has_the_variables_and_generators_that_torchrun_gives_it(tmp_path
     [FOR_BOTH_LAUNCHERS, GROUP_AFTER_INIT, LATE_ADAPTER],
     ids=["before", "after", "adapter"],
 )
+@pytest.mark.release_check
 def test_a_ported_script_may_create_a_process_group_because_it_finds_rank(tmp_path, script):
     code, output = launch_with_shoal(tmp_path, script, "train.py")
     assert code == 0, output

@@ -36,6 +36,13 @@ def is_long(case):
     ],
     ids=str,
 )
+@pytest.mark.ci_cases(
+    "torchvision-mobilenetv2-sgd",
+    "llama-sgd",
+    "opt-layerdrop-sgd",
+    "peft-lora-sgd",
+    "timm-vit-adamw-bf16-checkpointing",
+)
 def test_parity(case, check_parity):
     check_parity(case)
 

@@ -79,6 +79,7 @@ spoil_pickle = rewrite(lambda raw: pickle.dumps(pickle.loads(raw) | {"labels": r
         ("common_crawl", "c4-train*", truncate, "Cannot read .*c4-train"),
     ],
 )
+@pytest.mark.release_check
 def test_errors_before_training(read, dataset, pattern, change, message):
     with pytest.raises(UsageError, match=message):
         read(dataset, pattern, change)
@@ -92,18 +93,21 @@ def test_errors_before_training(read, dataset, pattern, change, message):
         ("ade20k", MASK, fill_mask(1, (5, 5)), r"2.png \(sample 1\) has shape"),
     ],
 )
+@pytest.mark.release_check
 def test_errors_when_a_sample_is_read(read, dataset, pattern, change, message):
     train = read(dataset, pattern, change)["train"]
     with pytest.raises(UsageError, match=message):
         train[1]
 
 
+@pytest.mark.release_check
 def test_cifar_files_are_verified(read):
     with pytest.raises(UsageError, match="data_batch_1 is damaged"):
         read("cifar10", verify=True)
 
 
 @pytest.mark.parametrize(("size", "padding"), [(32, 4), (28, 0), (32, 0), (29, 1), (35, 2)])
+@pytest.mark.release_check
 def test_cifar_samples_equal_those_of_torchvision(read, tmp_path, size, padding):
     v2 = require("torchvision.transforms.v2")
     splits = read("cifar10", image_size=size, padding=padding, holdout=0)
@@ -122,6 +126,7 @@ def test_cifar_samples_equal_those_of_torchvision(read, tmp_path, size, padding)
 
 
 @pytest.mark.parametrize("dataset", sorted(READERS.keys() - {"mnist", "fashion_mnist"}))
+@pytest.mark.release_check
 def test_only_training_samples_are_augmented(read, dataset):
     splits = read(dataset)
     torch.manual_seed(0)
@@ -129,6 +134,7 @@ def test_only_training_samples_are_augmented(read, dataset):
     assert len(sums["train"]) > len(sums["val"]) == 1
 
 
+@pytest.mark.release_check
 def test_boxes_become_corners_and_empty_ones_are_skipped(read, caplog):
     splits = read("coco", BOXES, edit_boxes(bbox=[1, 1, 0, 5]))
     assert "annotation 1 has the empty box" in caplog.text
@@ -137,15 +143,18 @@ def test_boxes_become_corners_and_empty_ones_are_skipped(read, caplog):
 
 
 @pytest.mark.parametrize(("stored", "label"), [(0, IGNORED), (150, 149)])
+@pytest.mark.release_check
 def test_mask_labels(read, stored, label):
     splits = read("ade20k", "annotations/validation/*1.png", fill_mask(stored))
     assert splits["val"][0][1].unique().tolist() == [label]
 
 
+@pytest.mark.release_check
 def test_open_images_uses_only_confirmed_labels(read):
     assert read("open_images")["val"][1][1].tolist() == [0, 1, 0]
 
 
+@pytest.mark.release_check
 def test_text_uses_a_given_tokenizer(read, tmp_path):
     import tokenizers
 

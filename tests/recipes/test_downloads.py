@@ -17,7 +17,7 @@ from shoal.recipes import data as readers
 from shoal.recipes.data import READERS
 from shoal.recipes.smoke_data import write_smoke_data
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 
 def write(dataset, folder):

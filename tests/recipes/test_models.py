@@ -6,7 +6,7 @@ import torch
 from shoal.recipes.libraries import require
 from shoal.recipes.models import MODELS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from shoal.recipes.training import SMOKE_EVALUATION_SAMPLES, open_workload, trai
 from shoal.testing.threads import ThreadScript, run_workers
 from shoal.workloads.metrics import MetricAccumulator
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 # A variant that several recipes inherit runs with the first of them.
 VARIANTS = {
     repr(entry): f"{name} --variant {variant}"
@@ -47,7 +47,6 @@ def smoke_recipe(command):
     ],
     ids=["classification", "multilabel", "detection", "segmentation", "language"],
 )
-@pytest.mark.release_check
 def test_replicas_stay_equal_through_a_resize(command):
     recipe = smoke_recipe(command)
     with open_workload(recipe) as workload:
@@ -65,7 +64,6 @@ def test_replicas_stay_equal_through_a_resize(command):
     torch.testing.assert_close(*(model.state_dict() for model in models), rtol=0, atol=0)
 
 
-@pytest.mark.release_check
 @pytest.mark.parametrize("command", [*read_catalog(), *VARIANTS.values()])
 def test_smoke_run(command):
     recipe = smoke_recipe(command)
@@ -79,7 +77,6 @@ def test_smoke_run(command):
     assert not torch.equal(before, weight)
 
 
-@pytest.mark.release_check
 @pytest.mark.processes
 def test_run_command_trains_a_recipe_by_name(tmp_path):
     arguments = "-m shoal run --no-report --workers 2 cnn7-cifar10 --smoke --set num_workers=1"

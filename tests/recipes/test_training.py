@@ -53,6 +53,7 @@ def path(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("length", ["epochs=3", "max_steps=3"])
+@pytest.mark.release_check
 def test_two_workers_match_plain_pytorch(path, length):
     recipe = parse_command(
         str(path), ["--set", length, "--set=workload_parameters.torchmetric=true"]
@@ -74,6 +75,7 @@ def test_two_workers_match_plain_pytorch(path, length):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("options", [[], ["--sync", "diloco:sync_every=1"]], ids=["", "sync"])
+@pytest.mark.ci_cases("")
 def test_run_command_trains_a_recipe_file(path, options):
     options = ["--no-report", "--workers", "2", *options]
     command = [sys.executable, "-m", "shoal", "run", *options, path.name]

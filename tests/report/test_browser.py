@@ -20,7 +20,7 @@ from shoal.report import write_run_report
 from shoal.report.figures import PANELS
 from tests.prerequisites import require
 
-pytestmark = [pytest.mark.browser, pytest.mark.slow]
+pytestmark = [pytest.mark.browser, pytest.mark.slow, pytest.mark.release_check]
 
 FLAGS = (
     "--headless",

@@ -68,6 +68,7 @@ def test_events_are_distinguishable_without_color(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_no_pyplot_and_no_matplotlib_before_it_is_needed(make_run) -> None:
     made = make_run(total=640, script=((0.0, "", ("w0",), 0.0),))
     code = (

@@ -84,6 +84,7 @@ def test_the_page_is_well_formed_and_self_contained(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_all_panels_appear_in_both_layouts(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -99,6 +100,7 @@ def test_all_panels_appear_in_both_layouts(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_headline_matches_the_data(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -126,6 +128,7 @@ def test_headline_reports_repeated_and_missed_samples(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_event_table_matches_the_data(make_run) -> None:
     made = make_run()
     text, page = read_page(made.directory)
@@ -142,6 +145,7 @@ def test_event_table_matches_the_data(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_baselines_sample_counts_and_configuration_are_shown(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -153,6 +157,7 @@ def test_baselines_sample_counts_and_configuration_are_shown(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_embedded_table_is_the_committed_steps(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -175,6 +180,7 @@ def test_unfinished_run_is_labeled(make_run) -> None:
 
 @pytest.mark.parametrize("broken", [lambda step: math.nan, lambda step: 1.0 if step < 9 else None])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_nonfinite_losses_are_marked(make_run, broken) -> None:
     made = make_run(losses=broken)
     text, page = read_page(made.directory)
@@ -200,6 +206,7 @@ def test_a_single_step_has_a_page(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_minor_and_malformed_events_do_not_break_the_page(make_run) -> None:
     made = make_run(total=4_000, script=ALONE)
     with (made.directory / "events.jsonl").open("a") as stream:
@@ -220,6 +227,7 @@ def test_minor_and_malformed_events_do_not_break_the_page(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_long_run_stays_small(make_run) -> None:
     made = make_run(total=42_000, local_batch=2, script=ALONE, evaluate=False)
     assert len(made.steps) == 21_000
@@ -229,6 +237,7 @@ def test_a_long_run_stays_small(make_run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_writing_twice_replaces_the_page_and_leaves_nothing_else(make_run) -> None:
     made = make_run(total=2_000, script=ALONE)
     before = {path.name for path in made.directory.iterdir()} | {"report.html"}
@@ -281,6 +290,7 @@ def verb(*arguments: str):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_command_prints_the_report_path(make_run) -> None:
     made = make_run(total=2_000, script=ALONE)
     result = verb(str(made.directory))

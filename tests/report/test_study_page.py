@@ -90,6 +90,7 @@ def written(study: StudyAnalysis, tmp_path_factory: pytest.TempPathFactory) -> P
     return write_study_report(study, tmp_path_factory.mktemp("report"))
 
 
+@pytest.mark.release_check
 def test_page_is_self_contained(written: Path, study: StudyAnalysis):
     text = written.read_text()
     assert written.name == "report.html"
@@ -103,6 +104,7 @@ def test_page_is_self_contained(written: Path, study: StudyAnalysis):
             assert html.escape(rest) in text
 
 
+@pytest.mark.release_check
 def test_headline_says_first_that_most_searches_are_too_short(tmp_path: Path):
     planted = Planted(
         truths={"sgd": Truth(s_min=3, b_crit=4, luck=0.2)},
@@ -114,6 +116,7 @@ def test_headline_says_first_that_most_searches_are_too_short(tmp_path: Path):
     assert '"headline">The goal is too easy' in write_study_report(easy, tmp_path).read_text()
 
 
+@pytest.mark.release_check
 def test_headline_gives_the_main_finding(written: Path, study: StudyAnalysis):
     text = written.read_text()
     headline = re.search(r'<h1 id="headline">(.*?)</h1>', text, re.DOTALL)
@@ -125,12 +128,14 @@ def test_headline_gives_the_main_finding(written: Path, study: StudyAnalysis):
     assert "The goal is val/classification_error below 0.1. Perfect scaling: " in text
 
 
+@pytest.mark.release_check
 def test_ids_are_unique(written: Path):
     ids = re.findall(r'\bid="([^"]+)"', written.read_text())
     twice = sorted({i for i in ids if ids.count(i) > 1}) if len(ids) != len(set(ids)) else []
     assert not twice
 
 
+@pytest.mark.release_check
 def test_figure_data_is_embedded_and_saved(written: Path, study: StudyAnalysis):
     text = written.read_text()
     figures = build_study_figures(study)
@@ -173,6 +178,7 @@ def lines_with(axes, prefix: str):
     return [line for line in axes.lines if str(line.get_gid() or "").startswith(prefix)]
 
 
+@pytest.mark.release_check
 def test_both_learning_rates_are_drawn_with_their_rules(study: StudyAnalysis):
     figure = figure_named(study, "optima-heavy")
     points = [o for o in study.main.optima if o.curve == "heavy"]
@@ -190,6 +196,7 @@ def test_both_learning_rates_are_drawn_with_their_rules(study: StudyAnalysis):
         assert f"{name} {exponent.value:.2f} (" in figure.caption
 
 
+@pytest.mark.release_check
 def test_fit_note_gives_the_formula_used(study: StudyAnalysis):
     assert tabulate_fits(study.main).note.startswith("S = S_min (1 + B_crit/B). ")
     fits = {
@@ -199,6 +206,7 @@ def test_fit_note_gives_the_formula_used(study: StudyAnalysis):
     assert note.startswith("S = S_min (1 + B_crit (1/B - 1/n)), n = 1,024 training samples. ")
 
 
+@pytest.mark.release_check
 def test_plotted_points_match_the_table(study: StudyAnalysis):
     figure = figure_named(study, "steps-sgd").draw(9.2)
     axes = figure.axes[0]
@@ -213,6 +221,7 @@ def test_plotted_points_match_the_table(study: StudyAnalysis):
     assert axes.get_xscale() == "log" and axes.get_yscale() == "log"
 
 
+@pytest.mark.release_check
 def test_censored_searches_are_hollow_and_at_their_end(study: StudyAnalysis):
     # 30 (1 + 60) steps are more than the budget of 1,600.
     censored = [s for s in study.main.of("heavy") if s.is_censored]
@@ -231,6 +240,7 @@ def test_censored_searches_are_hollow_and_at_their_end(study: StudyAnalysis):
     assert any("not reached, so S is larger" in note for note in list_warnings(study))
 
 
+@pytest.mark.release_check
 def test_the_scatter_shows_every_trial_once(study: StudyAnalysis):
     figure = figure_named(study, "scatter-heavy")
     drawn = figure.draw(9.2)
@@ -249,6 +259,7 @@ def test_the_scatter_shows_every_trial_once(study: StudyAnalysis):
     assert len(winners) == sum(s.steps is not None for s in study.main.of("heavy"))
 
 
+@pytest.mark.release_check
 def test_the_normalised_figure_starts_on_the_line_of_perfect_scaling(study: StudyAnalysis):
     figure = figure_named(study, "comparison")
     for row in figure.rows:
@@ -264,6 +275,7 @@ def test_the_normalised_figure_starts_on_the_line_of_perfect_scaling(study: Stud
         assert row["normalised_by"] == ("fitted E_min" if usable else "B S at the smallest batch")
 
 
+@pytest.mark.release_check
 def test_narrow_figures_have_fewer_columns(study: StudyAnalysis):
     figure = figure_named(study, "scatter-sgd")
     wide, narrow = figure.draw(9.2), figure.draw(4.1)
@@ -271,6 +283,7 @@ def test_narrow_figures_have_fewer_columns(study: StudyAnalysis):
     assert len(wide.axes) == len(narrow.axes)
 
 
+@pytest.mark.release_check
 def test_full_study_has_budget_figures(full: StudyAnalysis, tmp_path: Path):
     names = [f.name for f in build_study_figures(full)]
     assert "budgets" in names and "scatter-sgd-steps" in names and "scatter-sgd-samples" in names
@@ -289,10 +302,12 @@ def test_full_study_has_budget_figures(full: StudyAnalysis, tmp_path: Path):
     assert "does not measure the best error" not in text
 
 
+@pytest.mark.release_check
 def test_early_stopping_is_listed_as_a_limitation(written: Path):
     assert "does not measure the best error" in written.read_text()
 
 
+@pytest.mark.release_check
 def test_tables_hold_the_numbers(study: StudyAnalysis):
     steps = tabulate_steps(study.main)
     assert len(steps.rows) == len(study.main.cells)
@@ -310,6 +325,7 @@ def test_tables_hold_the_numbers(study: StudyAnalysis):
     assert len(edges.rows) == 5 * (1 + 2)
 
 
+@pytest.mark.release_check
 def test_failed_confirmation_is_reported(study: StudyAnalysis):
     found = next(c for c in study.main.confirmed if c.curve == "sgd")
     unlucky = replace(found, steps=None, steps_of_seeds=(None, None, 30))
@@ -318,6 +334,7 @@ def test_failed_confirmation_is_reported(study: StudyAnalysis):
     assert row[6:8] == ["2 of 3 missed", "–"]
 
 
+@pytest.mark.release_check
 def test_log_axes_have_at_least_two_ticks(study: StudyAnalysis):
     for figure in build_study_figures(study):
         for axes in figure.draw(9.2).axes:
@@ -327,6 +344,7 @@ def test_log_axes_have_at_least_two_ticks(study: StudyAnalysis):
                     assert len(seen) >= 2, (figure.name, limits)
 
 
+@pytest.mark.release_check
 def test_boundary_optima_produce_warnings(study: StudyAnalysis):
     flagged = {
         **study.main.edges,
@@ -350,6 +368,7 @@ def test_boundary_optima_produce_warnings(study: StudyAnalysis):
     assert format_by_curve([("b", 2), ("a", 4), ("a", 1)]) == "a at 1, 4; b at 2"
 
 
+@pytest.mark.release_check
 def test_too_few_steps_produce_a_console_warning(study: StudyAnalysis):
     assert not any("20 steps" in line for line in check_reliability(study))
     quick = [
@@ -361,6 +380,7 @@ def test_too_few_steps_produce_a_console_warning(study: StudyAnalysis):
     assert line.startswith("sgd at batch 4, 64: fewer than 20 steps") and "harder goal" in line
 
 
+@pytest.mark.release_check
 def test_validation_noise_and_noise_scale_get_their_tables(
     study: StudyAnalysis, written, tmp_path, monkeypatch
 ):
@@ -375,6 +395,7 @@ def test_validation_noise_and_noise_scale_get_their_tables(
     assert 'id="noise-scale"' not in written.read_text()
 
 
+@pytest.mark.release_check
 def test_comparison_page(study: StudyAnalysis, tmp_path: Path):
     other = replace(study, name="other")
     page = write_comparison({"digits": study, "fashion": other}, tmp_path / "both")
@@ -393,6 +414,7 @@ def test_comparison_page(study: StudyAnalysis, tmp_path: Path):
         write_comparison({"digits": study, "fashion": fewer}, tmp_path)
 
 
+@pytest.mark.release_check
 def test_a_study_without_any_result_still_has_its_page(tmp_path: Path):
     planted = Planted(
         truths={"sgd": Truth(s_min=10**5)},
@@ -406,6 +428,7 @@ def test_a_study_without_any_result_still_has_its_page(tmp_path: Path):
 
 
 @pytest.mark.parametrize("package", ["jinja2", "matplotlib"])
+@pytest.mark.release_check
 def test_a_missing_package_is_named(
     study: StudyAnalysis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, package: str
 ):

@@ -63,6 +63,7 @@ def test_run_names(make_run):
     assert MARKUP in page.texts["workers"]
 
 
+@pytest.mark.release_check
 def test_imported_study_names(shoal, tmp_path):
     source, out, compared = tmp_path / "in", tmp_path / "a" / "it's [1]", tmp_path / "a" / "both"
     keys = ("study", "curve", "global_batch", "trial")
@@ -84,6 +85,7 @@ def test_imported_study_names(shoal, tmp_path):
     assert all({source, out, compared} & set(path.parents) for path in files)
 
 
+@pytest.mark.release_check
 def test_simulation_names(shoal, tmp_path):
     recipe = tmp_path / "recipe.toml"
     recipe.write_text(

@@ -15,7 +15,7 @@ import torch
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.jobs import JobLimitError, JobPool, ResultCache, TrainingJob, resolve_processes
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release_check]
 
 
 def describe_process(number: int) -> dict[str, object]:

@@ -62,6 +62,7 @@ def test_masks_and_boxes_describe_the_scene(images):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.release_check
 def test_runs_are_finite_and_repeatable(images, name):
     small = {"width": 4, "samples": 512, "sync_every": 1, "goal": 99.0}
     settings = merge(SETTINGS[name], {"training": small})
@@ -71,6 +72,7 @@ def test_runs_are_finite_and_repeatable(images, name):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_leader_followups_learn(monkeypatch):
     monkeypatch.setattr(long, "load_images", lambda settings: load_workload("digits_tiny"))
     for experiment in load_paper("leader").experiments[-2:]:

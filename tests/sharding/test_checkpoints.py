@@ -102,6 +102,7 @@ def test_a_replica_spans_machines_without_a_shared_directory(tmp_path, monkeypat
     [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.release_check)],
     ids=["kill", "notice"],
 )
+@pytest.mark.release_check
 def test_a_takeover_resumes_a_replica_from_the_bucket(tmp_path, tmp_path_factory, signum):
     with serve_s3(tmp_path_factory.mktemp("s3")) as s3:
         options = (*SPANNING, "--lease-seconds=3", "--sigterm-is-notice")

@@ -4,6 +4,7 @@ import pytest
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_the_example_learns(run, pytestconfig):
     run.start("--workers 2 --replica-size 2", pytestconfig.rootpath / "examples/fsdp_lm.py").wait()
 

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.processes
 TWO_BY_TWO = "--replica-size 2 --workers 4:4"
 
 
+@pytest.mark.release_check
 def test_a_kill_at_any_place_of_a_step_restarts_only_that_worker(run):
     places = ["forward", "backward", "unreduced", "reduced", "clip", "vote", "voted", "update"]
     faults = " ".join(f"{1 + 2 * i + i // 3}:{i % 4}:{place}" for i, place in enumerate(places))
@@ -60,6 +61,7 @@ def test_random_branches_agree_within_a_replica_or_are_refused(run):
     assert "ran different layers of the sharded model" in output
 
 
+@pytest.mark.release_check
 def test_a_frozen_teacher_is_sharded_without_the_flag(run):
     assert run.start("--workers 2", "teacher.py").wait().exits == {"finished": 2}
 
@@ -106,6 +108,7 @@ def test_survivors_agree_on_a_vote_that_reached_only_some(run):
     assert len(run.logs("score")) == 4  # No worker has entered the next epoch.
 
 
+@pytest.mark.release_check
 def test_one_replica_trains_on_while_the_lost_worker_s_partner_is_a_spare(run):
     options = "--replica-size 2 --workers 2:4"
     run.start(
@@ -122,6 +125,7 @@ def test_one_replica_trains_on_while_the_lost_worker_s_partner_is_a_spare(run):
     assert {row["rank"]: row["steps"] for row in run.logs("own_steps")} == expected
 
 
+@pytest.mark.release_check
 def test_a_run_grows_from_one_replica_and_ends_with_a_spare(run):
     run.start("--replica-size 2 --workers 2", EPOCHS=5, PAUSE=0.7, MODE="explicit,scaling")
     run.until(lambda last: True)
@@ -161,6 +165,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("fault", MISTAKES)
+@pytest.mark.ci_cases("1:0:lone_forward")
 def test_a_mistake_on_one_worker_is_named(run, fault):
     assert MISTAKES[fault] in run.start(TWO_BY_TWO, FAULTS=fault).wait(2).output
 

@@ -19,7 +19,7 @@ from shoal.sync import AllReduce, Leader, LeaderGated, LocalSGD, SparseLoCo
 from tests.simulation.test_simulate import RUNS
 from tests.simulation.tiny_simulation import setup, tiny
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 EVENTS = (
     ClusterEvent(kind="kill", at_samples=150),

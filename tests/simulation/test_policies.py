@@ -13,7 +13,7 @@ from shoal.workloads.workload import Workload, cross_entropy
 from tests.simulation.tiny_simulation import run as _run
 from tests.simulation.tiny_simulation import setup, tiny
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 STATISTICS = 4 * (6 + 6) + 8
 """Bytes of a mean, a variance and a count."""
@@ -43,7 +43,6 @@ def run(rule, **changes):
 
 @pytest.mark.parametrize("trigger", ["fixed", "total-count", "background"])
 @pytest.mark.parametrize("policy", ["own", "leader", "recompute"])
-@pytest.mark.release_check
 def test_leader_statistics_are_copied_and_counted(policy, trigger):
     found = run(Leader(sync_every=16, statistics_policy=policy), trigger=trigger, samples=3200)
     own = run(Leader(sync_every=16), trigger=trigger, samples=3200)

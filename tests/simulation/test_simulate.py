@@ -28,7 +28,7 @@ from shoal.sync import (
 )
 from tests.simulation.tiny_simulation import BYTES, kinds, plain_without_engine, run, setup
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 SGD = OptimizerConfig(kind="sgd", lr=0.02)
 

@@ -91,6 +91,7 @@ def difference(ours, theirs):
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("kind", ["sgd", "heavy_ball", "nesterov", "adamw"])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_vectorized_matches_eager(name, kind):
     optimizer = OptimizerConfig(kind=kind, lr=0.05, weight_decay=0.01)
     plain, plain_losses, _ = trained(name, optimizer, "loop")
@@ -119,6 +120,7 @@ FAULTS = {
 
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_faults_match_in_both_trainers(name):
     optimizer = OptimizerConfig(kind="heavy_ball", lr=0.05)
     plain, _, _ = trained(name, optimizer, "loop", faults=FAULTS)

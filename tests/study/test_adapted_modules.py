@@ -148,6 +148,7 @@ def test_a_wrong_command_is_refused(command, message, capsys):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_trial_that_starts_torchrun_is_refused_with_whole_commands():
     Path("tool/cli.py").write_text("import os\nos.system('torchrun -m tool.train a')")
     with closing(TrialServer()) as server, pytest.raises(UsageError) as refusal:
@@ -158,6 +159,7 @@ def test_a_trial_that_starts_torchrun_is_refused_with_whole_commands():
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_trial_of_an_unedited_module_matches_plain_pytorch():
     command = ScriptCommand("tool.train", tuple(ARGUMENTS), True, "transformers")
     with closing(TrialServer()) as server:

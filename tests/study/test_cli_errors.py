@@ -37,6 +37,7 @@ def test_study_name_cannot_be_a_path(name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_table_io_failures_give_a_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -77,6 +78,7 @@ def test_a_file_in_the_place_of_a_directory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("value", [1.5, 9.0])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_page_of_one_point_is_drawn_without_a_warning(tmp_path: Path, value: float) -> None:
     """One batch, one search; with the easy goal it takes no step at all. Warnings are errors here."""
     pytest.importorskip("matplotlib")
@@ -109,6 +111,7 @@ def test_ctrl_c_while_no_runner_works(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_duplicate_study_names_get_their_paths(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

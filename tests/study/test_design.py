@@ -72,6 +72,7 @@ def test_searches_are_drawn_independently() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_batch_sizes_have_uncorrelated_draws() -> None:
     # In base 2 a scramble is a shift of the bits: two of them go with or against each other by
     # chance, half and half, and are independent over scrambles.
@@ -183,6 +184,7 @@ def test_address_depends_only_on_training_inputs() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_trials_are_the_same_in_another_process_and_version() -> None:
     trial = draw_trials(_spec(), KEY, 3, 4)[0]
     here = {"unit": trial.unit, "seed": trial.seed, "address": trial.address}

@@ -120,6 +120,7 @@ def setting(end: Any) -> Any:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_confirmations_follow_the_asked_seeds_and_the_winner(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
     confirm = SearchKey(curve="sgd", global_batch=64, repeat=CONFIRM)
@@ -142,6 +143,7 @@ def test_confirmations_follow_the_asked_seeds_and_the_winner(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_analysis_accepts_other_measured_goals(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
     run_study(mine, tmp_path, confirm_seeds=0)
@@ -157,6 +159,7 @@ def test_analysis_accepts_other_measured_goals(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_missing_rows_are_reported(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
     directory = run_study(mine, tmp_path, confirm_seeds=0)
@@ -190,6 +193,7 @@ def test_status_before_any_search(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_stopped_runner_checkpoints_and_another_resumes(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)

@@ -19,7 +19,7 @@ from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
 from shoal.study.studied_script import ScriptCommand
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900), pytest.mark.release_check]
 
 X = torch.randn(48, 4, generator=torch.Generator().manual_seed(0))
 COMMON = """
@@ -140,7 +140,6 @@ def test_trial_has_the_batch_factor_and_length_that_the_study_asks_for(framework
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.release_check
 def test_advised_run_checks_its_goal_at_its_end_and_can_be_probed(framework, monkeypatch):
     # The run ends in the middle of its second epoch, although early stopping would end the first.
     overrides = {"global_batch": 12, "max_steps": 20, "end_step": 6, "goal": "val/loss<1e-9"}

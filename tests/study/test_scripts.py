@@ -113,6 +113,7 @@ def test_trial_matches_plain_pytorch_also_after_a_restore(server):
 
 
 @pytest.mark.parametrize("arguments", [(), ("prepared",)])
+@pytest.mark.release_check
 def test_only_an_evaluation_that_can_be_repeated_is(server, arguments):
     script, _ = inspect_script(server, ScriptCommand("train.py", tuple(arguments)), None)
     trial = ScriptTrial(server, script, GOAL, global_batch=8, lr_factor=1.0, seed=0)
@@ -145,6 +146,7 @@ def at_epoch_end(code):
     ],
     ids=["scheduler", "warm-up by epoch"],
 )
+@pytest.mark.release_check
 def test_trial_has_the_epochs_of_an_advised_run(server, monkeypatch, source):
     with open_trial(server, source, lr_factor=2.0) as trial:
         assert "val/loss" in trial.advance(2).metrics
@@ -157,6 +159,7 @@ def test_trial_has_the_epochs_of_an_advised_run(server, monkeypatch, source):
     assert value == pytest.approx(run["scores"]["loss"], rel=1e-5)
 
 
+@pytest.mark.release_check
 def test_swapped_weights_end_the_repetitions_although_they_were_equal_at_first(server):
     swap = "kept = model.weight.data; model.weight.data = kept / (1 + (fleet.step_count > 1))"
     source = at_epoch_end("model.weight.data = kept").replace(
@@ -167,6 +170,7 @@ def test_swapped_weights_end_the_repetitions_although_they_were_equal_at_first(s
         assert not trial.can_evaluate
 
 
+@pytest.mark.release_check
 def test_two_evaluations_with_one_name_are_reported(server):
     Path("train.py").write_text(at_epoch_end("fleet.evaluate((x[256:], y[256:]), score)"))
     script, facts = inspect_script(server, ScriptCommand("train.py"), 8)
@@ -176,12 +180,14 @@ def test_two_evaluations_with_one_name_are_reported(server):
     assert "more than one fleet.evaluate" in lines[-1]
 
 
+@pytest.mark.release_check
 def test_script_that_exits_at_an_infinite_loss_has_diverged(server):
     check = "loss(model, batch).isfinite() or sys.exit('Loss is inf'); fleet.backward"
     with open_trial(server, SCRIPT.replace("fleet.backward", check), lr_factor=1e6) as trial:
         assert trial.advance(20).diverged
 
 
+@pytest.mark.release_check
 def test_other_errors_name_the_trial_in_their_last_line(server):
     """A runner's parent shows only that line."""
     with (
@@ -191,6 +197,7 @@ def test_other_errors_name_the_trial_in_their_last_line(server):
         trial.advance(20)
 
 
+@pytest.mark.release_check
 def test_script_may_load_its_cache_but_not_another_trial(server):
     def load(name):
         return f"os.path.exists({name!r}) and torch.load({name!r})\n"
@@ -203,6 +210,7 @@ def test_script_may_load_its_cache_but_not_another_trial(server):
         inspect_script(server, ScriptCommand("train.py"), None)
 
 
+@pytest.mark.release_check
 def test_ddp_script_has_the_variables_of_a_launched_worker(server):
     setup = """
 import os, shoal
@@ -214,6 +222,7 @@ assert (os.environ["RANK"], os.environ["WORLD_SIZE"]) == ("0", "1")
         assert "val/loss" in trial.advance(2).metrics
 
 
+@pytest.mark.release_check
 def test_the_first_trial_has_the_leading_libraries_and_runs_the_scripts_own_modules():
     library = Path("site-packages/library.py").absolute()
     library.parent.mkdir()
@@ -232,6 +241,7 @@ sys.exit(str([library.IS_SET, library.PID == os.getpid(), wave.PID == os.getpid(
         inspect_script(server, ScriptCommand("train.py"), None)
 
 
+@pytest.mark.release_check
 def test_evaluations_are_dense_only_near_the_goal(server):
     script, _ = inspect_script(server, ScriptCommand("train.py"), None)
     trial = ScriptTrial(server, script, GOAL, global_batch=8, lr_factor=1.0, seed=0)
@@ -251,6 +261,7 @@ def test_evaluations_are_dense_only_near_the_goal(server):
         ("loss<100", "harder goal"),
     ],
 )
+@pytest.mark.release_check
 def test_unusable_goal_stops_after_one_trial(server, goal, message):
     script, facts = inspect_script(server, ScriptCommand("train.py"), None)
     script = replace(script, max_steps=40)
@@ -273,12 +284,14 @@ def test_unusable_goal_stops_after_one_trial(server, goal, message):
     ],
     ids=["plain", "error", "local steps", "syntax"],
 )
+@pytest.mark.release_check
 def test_script_that_cannot_be_studied(server, source, message):
     Path("train.py").write_text(source)
     with pytest.raises(UsageError, match=re.compile(message, re.S)):
         inspect_script(server, ScriptCommand("train.py"), None)
 
 
+@pytest.mark.release_check
 def test_step_time_leaves_out_the_scripts_own_evaluation(server):
     # The script moves the clock on by an hour after every third step.
     clock = (

@@ -114,6 +114,7 @@ def test_a_module_that_fails_while_it_is_imported(
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_model_made_of_a_list_of_layer_functions_is_the_same_in_every_process(
     tmp_path: Path,
 ) -> None:

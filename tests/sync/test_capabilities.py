@@ -72,6 +72,7 @@ def test_user_rule_simulates_like_the_equivalent_leader(trigger):
 @pytest.mark.parametrize(
     ("trigger", "groups"), [("fixed", 1), ("total-count", 1), ("background", 1), ("fixed", 2)]
 )
+@pytest.mark.release_check
 def test_user_rule_trains_and_saves_the_leader(tmp_path, trigger, groups):
     script = Path(user_rule.__file__).read_text() + SCRIPT.replace("TRIGGER", repr(trigger))
     run = Run(tmp_path, script, "--workers", "2", "--groups", str(groups))

@@ -99,6 +99,7 @@ def test_whole_suite(case: tuple[str, dict[str, Any]], workers: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_integer_traces_are_the_stored_ones() -> None:
     """Rewritten only by SHOAL_REWRITE_GOLDEN=1."""
     if REWRITE:

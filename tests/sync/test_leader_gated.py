@@ -84,6 +84,7 @@ def test_a_worker_may_move_farther_in_a_round_in_which_it_makes_more_steps():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_adamw_survives_a_worker_with_30_times_the_rate():
     healthy, faulty = (faulty_worker.Job("AdamW", factor, seed=1) for factor in (1, 30))
     loss = faulty_worker.train_center(healthy)
@@ -154,6 +155,7 @@ def test_an_explicit_margin_is_in_the_losss_units():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_adamw_survives_a_climbing_worker_in_any_units():
     healthy, faulty = (faulty_worker.Job("AdamW", factor, seed=1) for factor in (1, -1))
     (loss,) = {faulty_worker.train_center(faulty, LeaderGated, *unit) for unit in UNITS[:3]}
@@ -245,6 +247,7 @@ def simulate_liar(verify, margin=0.5, **options):
     ],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_only_verification_survives_a_simulated_false_score(options):
     assert simulate_liar(True, **options) < 0.2 < simulate_liar(False, **options)
     assert simulate_liar(True, margin=None, **options) < 0.2
@@ -252,6 +255,7 @@ def test_only_verification_survives_a_simulated_false_score(options):
 
 @pytest.mark.parametrize("kind", ["noise", "nan"])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_compression_keeps_a_faulty_worker_out(kind):
     def final_error(rule):
         setup = SimulationConfig(

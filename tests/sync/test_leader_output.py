@@ -34,6 +34,7 @@ def test_distances_cover_all_chunks(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("factor", [1, 30])
+@pytest.mark.release_check
 def test_near_is_within_three_percent_of_the_better_model(factor):
     leader, mean, near = compare_outputs(Job("SGD", factor, seed=1, decays=False))
     assert max(near) <= 1.03 * min(leader, mean) < max(leader, mean)
@@ -74,6 +75,7 @@ assert abs(scores["bias"] - 2) < 0.01, scores
         pytest.param([["--groups", "3"]], marks=pytest.mark.release_check),
     ],
 )
+@pytest.mark.release_check
 def test_a_fleet_evaluates_and_saves_the_healthy_workers_mean(tmp_path, launches):
     for options in launches:
         run = Run(tmp_path, SCRIPT, "--workers", "3", *options)

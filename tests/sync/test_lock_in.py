@@ -59,6 +59,7 @@ def test_a_fleet_reports_only_a_lead_that_speed_and_noise_do_not_explain(
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("groups", "group"), [("1", 0), ("2", 1)])
+@pytest.mark.release_check
 def test_names_the_dominant_worker_not_the_reporter(tmp_path, groups, group):
     run = Run(tmp_path, SCRIPT, "--workers", "2", "--groups", groups)
     try:

@@ -17,11 +17,13 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.release_check
 def test_processes_match_stacked_rows(workers: int, tmp_path: Path) -> None:
     rules = {label(case): make(case) for case in CASES}
     check_in_processes(rules, tmp_path, workers=workers, golden=json.loads(GOLDEN.read_text()))
 
 
+@pytest.mark.release_check
 def test_sums_of_two_are_exact(tmp_path: Path) -> None:
     """Two terms have only one summation order, so averaging rules match the golden traces."""
     rules = {label(case): make(case) for case in CASES}
@@ -30,6 +32,7 @@ def test_sums_of_two_are_exact(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.ci_cases("1")
 def test_asynchronous_server_rounds_match_the_pure_rules(workers: int, tmp_path: Path) -> None:
     rules = {
         "easgd": EASGD(sync_every=4),

@@ -101,6 +101,7 @@ def test_without_compression_it_is_diloco(residual):
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("residual", ["replica", "buffer"])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases("buffer-False")
 def test_every_update_arrives_in_the_end(residual, overlap):
     plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "decay": 1.0}
     rule = SparseLoCo(sync_every=1, density=0.25, residual=residual, overlap=overlap, **plain)

@@ -6,7 +6,7 @@ from shoal._support.journal import read
 from shoal.testing import forked
 from shoal.testing.processes import WorkerProcesses
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release_check]
 
 SCRIPT = """
 import os, signal, sys

@@ -155,6 +155,7 @@ def fitted(rows: list[SearchSummary]) -> TradeoffFit:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_fit_recovers_the_true_curve_and_regimes() -> None:
     curves = SyntheticCurves()
     _, rows = study_of(curves, repeats=1, budget=QUICK)
@@ -170,6 +171,7 @@ def test_fit_recovers_the_true_curve_and_regimes() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_fit_recovers_the_true_curve_under_noise() -> None:
     curves = SyntheticCurves(noise=0.15, luck=0.15)
     batches = tuple(4**k for k in range(6))
@@ -215,6 +217,7 @@ def test_boundary_optima_are_flagged(space: Space, place: RangeLocation, side: s
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_stability_limit_is_distinguished_from_a_boundary() -> None:
     curves = SyntheticCurves(stable_lr=0.075)
     budget = Budget(feasible=100, draws=120, steps=5_000)

@@ -160,12 +160,14 @@ def check_all(base, optimizer, create, schedule, factors):
 
 @pytest.mark.parametrize(("table", "create"), OPTIMIZERS)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_optimizer_tables(base, table, create):
     check_all(base, table, create, {"name": "constant"}, [1] * STEPS)
 
 
 @pytest.mark.parametrize(("table", "factors"), SCHEDULES)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_schedule_tables(base, table, factors):
     check_all(base, GROUPED, grouped_adamw, table, factors)
 

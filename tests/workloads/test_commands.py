@@ -15,7 +15,7 @@ import torch
 
 from shoal.cli import main
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300), pytest.mark.release_check]
 
 TRAINING = """
 workload = "language_model.py:make"

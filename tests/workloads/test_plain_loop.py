@@ -217,6 +217,7 @@ def check_simulation(settings, config, **plain):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_workload_kinds(kind):
     check_trial(make_task(make_workload(**KINDS[kind])), KINDS[kind])
     check_simulation(KINDS[kind], OptimizerConfig(kind="sgd", lr=LR))
@@ -224,6 +225,7 @@ def test_workload_kinds(kind):
 
 @pytest.mark.parametrize(("name", "options", "optimizer"), OPTIMIZERS)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_torch_optimizers(name, options, optimizer):
     check_trial(make_task(make_workload(), name, **options), {}, optimizer=optimizer)
     check_simulation({}, OptimizerConfig(kind=name, lr=LR, options=options), optimizer=optimizer)
@@ -274,6 +276,7 @@ def test_misspelled_parameter_and_excessive_sizes_are_refused():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_study_of_a_dataset_that_cannot_fit_in_memory(tmp_path):
     spec = make_study(make_task(make_workload(train=Augmented(10**11)), "adam", dropout=0.1))
     (row,) = read_status(run_study(spec, tmp_path, confirm_seeds=0), spec.searches())
@@ -288,6 +291,7 @@ def test_damaged_sample_is_named():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_whole_set_metrics_do_not_depend_on_the_batches():
     precision = pytest.importorskip("torchmetrics").AveragePrecision("multiclass", num_classes=2)
     metrics = {
@@ -353,6 +357,7 @@ def test_simulated_dropout_follows_the_seed():
 
 @pytest.mark.parametrize("train", [PAIRS, Augmented()])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_paused_trials_beyond_the_budget_wait_on_disk(train, monkeypatch, tmp_path):
     alive = weakref.WeakSet()
 

@@ -386,6 +386,7 @@ def test_fingerprint_covers_sibling_modules(
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_long_chain_of_functions_is_followed_to_its_end(tmp_path: Path) -> None:
     def printed(last: str) -> str:
         lines = [f"def f{n}(x):\n    return f{n + 1}(x)\n" for n in range(2_000)]

@@ -83,6 +83,7 @@ def test_exchange_monitor_asks_one_peer_at_a_time(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_peers_can_be_asked_at_interpreter_exit() -> None:
     script = (
         "import atexit, concurrent.futures.thread; from shoal.distributed.elastic.peers import ask_all;"

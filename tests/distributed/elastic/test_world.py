@@ -157,6 +157,7 @@ def test_a_fleet_grows_from_one_to_three_with_equal_states(fleet: Fleet) -> None
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_workers_that_start_together_start_one_run(fleet: Fleet, tmp_path: Path) -> None:
     fleet.shut()
     workers = [fleet.start(until=300, offer=offer) for offer in (-1, 7, 7)]
@@ -169,6 +170,7 @@ def test_workers_that_start_together_start_one_run(fleet: Fleet, tmp_path: Path)
 
 @pytest.mark.parametrize("victim", [0, 2], ids=["the owner of the store", "another"])
 @pytest.mark.parametrize("place", ["started", "drawn", "reducing", "reduced"])
+@pytest.mark.release_check
 def test_worker_killed_at_any_point_of_a_step(fleet: Fleet, victim: int, place: str) -> None:
     options = [{"die_at": (place, 40)} if slot == victim else {} for slot in range(3)]
     fleet.shut()
@@ -181,6 +183,7 @@ def test_worker_killed_at_any_point_of_a_step(fleet: Fleet, victim: int, place: 
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_kills_at_random_moments_and_replacements(fleet: Fleet) -> None:
     """Survivors neither restart nor diverge, even when the store's owner is killed."""
     chance = random.Random(20261130)
@@ -223,6 +226,7 @@ def test_children_of_a_killed_worker_do_not_keep_its_connections(fleet: Fleet) -
         os.kill(child, signal.SIGKILL)
 
 
+@pytest.mark.release_check
 def test_two_of_three_killed_at_once(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=600) for _ in range(3)]
@@ -234,6 +238,7 @@ def test_two_of_three_killed_at_once(fleet: Fleet) -> None:
     assert any(row.get("workers") == 1 for row in rows(fleet.directory, "w1"))
 
 
+@pytest.mark.release_check
 def test_a_planned_leave_fails_no_step_and_needs_no_quorum(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=900) for _ in range(4)]
@@ -261,6 +266,7 @@ def test_all_leave_together(fleet: Fleet) -> None:
     fleet.finish(*workers)
 
 
+@pytest.mark.release_check
 def test_kill_after_a_leave(fleet: Fleet) -> None:
     fleet.shut()
     events = [{}, {"die_at": ("started", 60)}, {}, {"leave_at": 0}]
@@ -275,6 +281,7 @@ def test_kill_after_a_leave(fleet: Fleet) -> None:
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_a_survivor_dies_between_the_leave_and_the_local_shrink(fleet: Fleet) -> None:
     fleet.shut()
     workers = [
@@ -291,6 +298,7 @@ def test_a_survivor_dies_between_the_leave_and_the_local_shrink(fleet: Fleet) ->
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_a_failure_seen_by_one_member_only(fleet: Fleet) -> None:
     """The worker that saw the failure is healed, and no sample is used twice."""
     fleet.shut()
@@ -303,6 +311,7 @@ def test_a_failure_seen_by_one_member_only(fleet: Fleet) -> None:
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_the_coordinator_is_killed_and_comes_back(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6) for _ in range(2)]
@@ -352,6 +361,7 @@ def test_a_joiner_that_dies_while_it_is_healed(fleet: Fleet) -> None:
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_a_joiner_that_waits_for_the_state_can_be_asked_to_leave(fleet: Fleet) -> None:
     """The members prepare the join during a very long step."""
     fleet.shut()
@@ -415,6 +425,7 @@ def test_a_joiner_that_dies_while_it_connects(fleet: Fleet) -> None:
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_timeout_grows_to_fit_a_slow_member(fleet: Fleet) -> None:
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
@@ -431,6 +442,7 @@ def test_timeout_grows_to_fit_a_slow_member(fleet: Fleet) -> None:
     assert fleet.changes(workers[0]) == [], "a slow worker is not evicted"
 
 
+@pytest.mark.release_check
 def test_a_hung_worker_stops_the_others_until_it_is_killed(fleet: Fleet) -> None:
     """A hung worker still sends heartbeats, so only the supervisor can detect it."""
     fleet.shut()
@@ -446,6 +458,7 @@ def test_a_hung_worker_stops_the_others_until_it_is_killed(fleet: Fleet) -> None
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_majority_lineage_wins(fleet: Fleet) -> None:
     fleet.shut()
     unchanged = [(5, "apart"), (5, "together"), (5, "together"), (4, "together")]
@@ -493,6 +506,7 @@ def test_joiners_do_not_bootstrap_while_a_trained_worker_lives(fleet: Fleet) -> 
     assert [result["bootstraps"] for result in results] == [1, 0, 0]
 
 
+@pytest.mark.release_check
 def test_suspended_worker_is_evicted_and_rejoins(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6) for _ in range(3)]
@@ -507,6 +521,7 @@ def test_suspended_worker_is_evicted_and_rejoins(fleet: Fleet) -> None:
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_no_joins_during_evaluation(fleet: Fleet) -> None:
     fleet.shut()
     options = {"until": 10**6, "evaluate_from": 20, "evaluate_until": 200, "join_request_at": 100}
@@ -589,6 +604,7 @@ def test_joiner_extends_its_timeout_for_a_slow_fleet(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("leaves", [False, True])
+@pytest.mark.release_check
 def test_workers_stay_connected_until_all_finish_the_last_exchange(
     fleet: Fleet, leaves: bool
 ) -> None:
@@ -616,6 +632,7 @@ def test_workers_stay_connected_until_all_finish_the_last_exchange(
     assert [result["failures"] for result in results] == [0] * len(results)
 
 
+@pytest.mark.release_check
 def test_many_short_runs_end_with_one_lineage(fleet: Fleet) -> None:
     fleet.shut()
     for round_number in range(6):
@@ -639,6 +656,7 @@ def test_worker_name_comes_from_the_supervisor(fleet: Fleet) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", [*keep_in_ci([1, 2], 1), *draw_seeds(2)])
+@pytest.mark.release_check
 def test_random_membership_changes(fleet: Fleet, seed: int) -> None:
     """Each position is used once through random joins, leaves, kills and coordinator restarts."""
     chance = random.Random(seed)
@@ -674,6 +692,7 @@ def test_random_membership_changes(fleet: Fleet, seed: int) -> None:
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [("cuda", "cpu"), ("cpu", "cuda")])
+@pytest.mark.release_check
 def test_joiner_on_another_device_type_is_rejected(fleet: Fleet, ours: str, theirs: str) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6, device=f"{ours}:{i}", has_gpus=True) for i in range(2)]
@@ -689,6 +708,7 @@ def test_joiner_on_another_device_type_is_rejected(fleet: Fleet, ours: str, thei
 SHORT_EXCHANGES = replace(FAST, exchange_floor_seconds=1.0, exchange_factor=1.0)
 
 
+@pytest.mark.release_check
 def test_short_join_timeout_evicts_a_busy_member(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6, timing=SHORT_EXCHANGES, waits_at=at) for at in (-2, -2, 20)]
@@ -700,6 +720,7 @@ def test_short_join_timeout_evicts_a_busy_member(fleet: Fleet) -> None:
     fleet.agree()
 
 
+@pytest.mark.release_check
 def test_waiting_for_a_busy_member_does_not_stop_the_run(fleet: Fleet) -> None:
     """One of two workers is no majority, so it waits even beyond the join timeout."""
     timing = replace(SHORT_EXCHANGES, quorum_request_seconds=1.0, patience_seconds=4.0)

@@ -20,6 +20,7 @@ weights.close()
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_import_and_transfer_need_no_fcntl(tmp_path) -> None:
     command = [sys.executable, "-c", SCRIPT, str(tmp_path / "missing")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

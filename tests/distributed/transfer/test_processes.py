@@ -102,6 +102,7 @@ def start_workers() -> Iterator[Callable[[int], list[Worker]]]:
         worker.close()
 
 
+@pytest.mark.release_check
 def test_followers_and_then_the_leader_are_killed_in_the_transfer(start_workers) -> None:
     leader, first, second, third = start_workers(4)
     leader.ask("publish", numbers=NUMBERS)
@@ -165,6 +166,7 @@ def test_shared_memory_outlives_no_process(start_workers) -> None:
         assert not file.exists()
 
 
+@pytest.mark.release_check
 def test_server_removes_stale_files_and_forks_keep_no_socket(start_workers) -> None:
     (publisher,) = start_workers(1)
     publisher.ask("publish", numbers=1000, shared=True)

@@ -193,6 +193,7 @@ def test_many_sizes_do_not_pile_up(shared_pool: SharedTensorPool) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_locks_and_files_of_killed_processes_are_gone() -> None:
     """Kill a follower that holds a mapping, and a leader just before it writes the generation."""
     with own_shared_memory():

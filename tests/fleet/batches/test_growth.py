@@ -120,6 +120,9 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases(
+    "samples", "scheduler in steps", "scheduler with a distant step limit", "batch sampler"
+)
 def test_equals_plain_pytorch_alone_through_a_resume_and_with_changing_workers(case, tmp_path):
     options, plain = CASES[case]
     expected = train_plain(*plain)

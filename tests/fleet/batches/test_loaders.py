@@ -93,6 +93,7 @@ def test_limit_steps_matches_the_plain_loop(scenario, tmp_path):
     check_parity(LOADERS["distributed"], scenario, tmp_path, limit_steps=3)
 
 
+@pytest.mark.release_check
 def test_loader_processes_follow_the_sampler(tmp_path):
     def make():
         return DataLoader(range(54), batch_sampler=UnevenBatches(), num_workers=1)

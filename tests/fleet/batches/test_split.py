@@ -122,6 +122,7 @@ def test_at_the_scripts_size_each_worker_has_its_ddp_batches():
 
 @resizes
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_a_loop_with_two_models_weights_uneven_batches(script):
     def train(batches, model, critic, optimizers):
         for x in batches:
@@ -160,6 +161,7 @@ class Noisy(Dataset):
 @pytest.mark.parametrize("script", [name for name in SCRIPTS if name != "steady"])
 @pytest.mark.parametrize("is_divided", [True, False])
 @pytest.mark.fast_cases(2)
+@pytest.mark.ci_cases()
 def test_a_second_loader_and_augmentation_follow(script, is_divided, caplog):
     """The second loader has three samples for each of the first's, and runs out within an epoch."""
 

@@ -72,6 +72,7 @@ def test_stateful_stream_matches_the_plain_loop(limit, scenario, tmp_path, caplo
 @pytest.mark.filterwarnings(
     "ignore:'set_vital' is deprecated", "ignore:This DataLoader will create"
 )
+@pytest.mark.release_check
 def test_loader_processes_resume_through_torchdata(tmp_path, caplog):
     pytest.importorskip("torchdata")
     check_parity(lambda: DataLoader(Counter(512), 32, num_workers=2), "resume", tmp_path, batch=32)
@@ -80,6 +81,7 @@ def test_loader_processes_resume_through_torchdata(tmp_path, caplog):
 
 @pytest.mark.parametrize("scenario", ["kill_and_join", "resume", "leader_resume"])
 @pytest.mark.parametrize("shuffled", [False, True])
+@pytest.mark.ci_cases("True-resume")
 def test_hugging_face_stream_matches_the_plain_loop(shuffled, scenario, tmp_path, caplog):
     datasets = pytest.importorskip("datasets")
     files = [tmp_path / f"{shard}.jsonl" for shard in range(3)]

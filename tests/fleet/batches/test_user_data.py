@@ -80,6 +80,7 @@ def configure(worker):
 @pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True])
 @pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.ci_cases("False-True", "True-True")
 def test_loader_processes_get_the_info_of_a_dataloader(persistent, shuffle):
     def make():
         options = {"persistent_workers": persistent, "shuffle": shuffle, "generator": seeded()}
@@ -89,6 +90,7 @@ def test_loader_processes_get_the_info_of_a_dataloader(persistent, shuffle):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_worker_seeds_differ_by_epoch_run_and_worker():
     def draws(seed, world=None):
         loader = DataLoader(Augmented(), 3, num_workers=1)
@@ -409,6 +411,7 @@ def test_a_stream_may_remember_its_passes(kind, scenario, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["kill_and_join", "resume"])
 @pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.release_check
 def test_a_stream_follows_persistent_workers(persistent, scenario, tmp_path):
     def make():
         return DataLoader(NextShard(), 4, num_workers=1, persistent_workers=persistent)

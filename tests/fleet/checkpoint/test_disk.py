@@ -91,6 +91,7 @@ def test_an_invalid_interval_in_the_environment_is_rejected(
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_an_invalid_interval_exits_with_one_line(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(

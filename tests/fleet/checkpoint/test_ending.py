@@ -43,6 +43,7 @@ def assert_resume_trains_nothing(directory, case):
     assert torch.equal(torch.load(directory / "own.pt"), expected)
 
 
+@pytest.mark.release_check
 def test_the_files_hold_the_loops_end_and_are_complete_at_the_exit(tmp_path):
     assert "shoal warning" not in launch(tmp_path, "calm")
     assert_has_results(tmp_path)
@@ -54,6 +55,7 @@ def test_the_files_hold_the_loops_end_and_are_complete_at_the_exit(tmp_path):
         assert entry == {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
 
 
+@pytest.mark.release_check
 def test_a_closed_fleets_model_is_freed_before_the_checkpoint_is_complete(tmp_path):
     assert "is freed: True" in launch(tmp_path, "dropped")
     check_files(tmp_path / LAST)
@@ -65,6 +67,7 @@ def test_a_peer_writes_them_if_the_primary_is_killed(tmp_path):
     assert_resume_trains_nothing(tmp_path, "while_writing")
 
 
+@pytest.mark.release_check
 def test_a_provisional_checkpoint_survives_a_kill_and_shows_damage(tmp_path):
     launch(tmp_path, "while_provisional", exit_code=1)
     files = json.loads((tmp_path / LAST / "manifest.json").read_text())["files"]

@@ -89,6 +89,7 @@ def test_a_scaled_run_says_if_its_steps_cover_fewer_samples(
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_range_gets_it_at_the_start_and_both_options_work(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "events.toml").write_text("[[event]]\nat_step = 5\nleave = 1\n")

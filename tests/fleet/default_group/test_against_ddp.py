@@ -68,6 +68,7 @@ def train_wrapped(rank, is_wrapped):
     return [parameter.tolist() for parameter in model.parameters()]
 
 
+@pytest.mark.release_check
 def test_a_model_that_real_ddp_has_wrapped_trains_as_the_plain_one(tmp_path):
     assert run_ranks(tmp_path, train_wrapped, True) == run_ranks(tmp_path, train_wrapped, False)
 
@@ -95,6 +96,7 @@ torch.save([start, dist.get_rank(), model.state_dict()], sys.argv[1] + os.enviro
 """
 
 
+@pytest.mark.release_check
 def test_the_primary_is_killed_between_two_collectives_and_replaced(tmp_path):
     (tmp_path / "train.py").write_text(REPLACED)
     code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py", tmp_path / "by-")
@@ -132,6 +134,7 @@ for x in fleet.steps(torch.ones(64, 4), local_batch=4, max_steps=8):
 
 
 @pytest.mark.parametrize("place", ["setup", "step", "update", "between"])
+@pytest.mark.ci_cases("update")
 def test_a_barrier_on_one_rank_ends_the_run_with_its_line(tmp_path, place):
     (tmp_path / "train.py").write_text(LONE_BARRIER)
     code, log = launch(tmp_path, "--workers", 2, tmp_path / "train.py", place)
@@ -190,6 +193,7 @@ for epoch in fleet.epochs(2):
 """
 
 
+@pytest.mark.release_check
 def test_the_length_of_the_batches_counts_the_worker_that_the_next_step_waits_for(tmp_path):
     (tmp_path / "train.py").write_text(KILLED_BETWEEN_EPOCHS)
     code, log = launch(tmp_path, "--workers", "2:2", "--max-restarts", 1, tmp_path / "train.py")

@@ -101,6 +101,7 @@ def test_a_zero_redundancy_optimizer_equals_adam_through_a_join(default_group):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # from Dynamo, at any graph break
+@pytest.mark.release_check
 def test_a_compiled_step_function_is_averaged():
     def worker(world):
         model = build()
@@ -191,6 +192,7 @@ assert model.weight.item() == 4
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
+@pytest.mark.release_check
 def test_a_survivor_that_raises_in_a_validation_writes_no_checkpoint_of_it(tmp_path):
     (tmp_path / "train.py").write_text(RAISES_IN_VALIDATION)
     code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py")

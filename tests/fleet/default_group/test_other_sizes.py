@@ -304,6 +304,7 @@ def train_stretched(world, directory, kind, workers, **options):
 @pytest.mark.parametrize("kind", SCHEDULERS)
 @pytest.mark.parametrize(("first", "second"), [(2, 1), (1, 2)])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_a_stretched_schedule_resumes_at_another_size(kind, first, second, tmp_path):
     def run(workers, name, script=None, **options):
         start_with(workers)

@@ -61,6 +61,7 @@ def test_both_modules_equal_ddp(ddp, default_group, form, failing):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.ci_cases("same optimizer", "accumulated")
 def test_a_resume_equals_ddp(ddp, default_group, tmp_path, form):
     train_on_threads(form, stop_at=6, run_dir=tmp_path)
     resumed = train_on_threads(form, run_dir=tmp_path, resume=True)
@@ -78,6 +79,7 @@ def test_a_resume_equals_ddp(ddp, default_group, tmp_path, form):
         ("rare update", "model"),
     ],
 )
+@pytest.mark.release_check
 def test_a_kill_of_rank_zero_equals_ddp(ddp, tmp_path, form, place):
     arguments = second_model.__file__, form, place, tmp_path / "result"
     code, log = launch(tmp_path, "--workers", "2:2", *arguments)

@@ -84,6 +84,7 @@ def assert_equals_ddp(directory, script):
     "fault",
     ["kill in forward", "kill at end", "raise in forward", "raise in update", "raise in body"],
 )
+@pytest.mark.ci_cases("kill at end", "raise in update")
 def test_a_script_with_stored_ranks_equals_ddp_when_rank_zero_is_replaced(tmp_path, script, fault):
     code, log = launch(tmp_path, "--workers", "2:2", script, tmp_path / "out", fault)
     assert code == 0 and "before training" not in log and "`break`" not in log, log
@@ -92,6 +93,7 @@ def test_a_script_with_stored_ranks_equals_ddp_when_rank_zero_is_replaced(tmp_pa
     assert (tmp_path / "run/model.safetensors").exists()
 
 
+@pytest.mark.release_check
 def test_an_exception_before_a_collective_is_the_diagnosis(tmp_path, script):
     options = "--workers", "2:2", "--max-restarts", 0
     code, log = launch(tmp_path, *options, script, tmp_path / "out", "raise in body")
@@ -120,6 +122,7 @@ for epoch in fleet.epochs(2):
 """
 
 
+@pytest.mark.release_check
 def test_an_exception_before_a_gather_fails_only_that_worker_under_a_sync_rule(tmp_path):
     (tmp_path / "train.py").write_text(RAISING_UNDER_A_RULE)
     code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py")
@@ -179,12 +182,14 @@ def launch_with_kill(directory, workers, *arguments, source=WAITING):
 
 
 @pytest.mark.parametrize("rule", ["none", "leader", "easgd"])
+@pytest.mark.ci_cases("none")
 def test_a_scripted_kill_at_a_fixed_size_rehearses_a_replacement(tmp_path, rule):
     logs = launch_with_kill(tmp_path, "2:2", rule, 2)
     assert "ended 1 1 False" in logs["w1"] and "ended 0 0 True" in logs["w2"], logs
 
 
 @pytest.mark.parametrize("variable", ["RANK", "LOCAL_RANK"])
+@pytest.mark.release_check
 def test_the_last_survivor_starts_again_as_rank_zero(tmp_path, variable):
     source = WAITING.replace('get("RANK", 0)', f'get("{variable}", 0)')
     log = launch_with_kill(tmp_path, 2, "none", 1, source=source)["w2"]
@@ -218,6 +223,7 @@ if fleet.is_primary:
 
 
 @pytest.mark.parametrize("place", ["forward", "optimizer"])
+@pytest.mark.ci_cases("optimizer")
 def test_an_optimizer_that_is_split_by_rank_survives_a_kill(tmp_path, place):
     (tmp_path / "train.py").write_text(SPLIT_OPTIMIZER)
     code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py", tmp_path / "out", place)

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from tests.fleet.default_group.launching import launch
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300), pytest.mark.release_check]
 
 SCRIPT = """
 import os, sys, torch, shoal, torch.distributed as dist

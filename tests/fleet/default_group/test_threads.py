@@ -101,6 +101,21 @@ def test_a_differentiable_gather_gives_the_global_batchs_gradient(script, norm):
 
 @pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.parametrize("global_batch", [2, 4, 6, 8])
+@pytest.mark.ci_cases(
+    "4-kill of the primary",
+    "4-leave",
+    "4-join",
+    "6-steady",
+    "6-kill of the primary",
+    "6-leave",
+    "6-join",
+    "6-one worker sees a failure",
+    "8-steady",
+    "8-kill of the primary",
+    "8-leave",
+    "8-join",
+    "8-one worker sees a failure",
+)
 def test_a_mean_counts_only_the_workers_that_have_the_micro_batch(script, global_batch):
     def worker(world):
         model, fleet = start(world, batch_policy=f"constant:{global_batch}")
@@ -528,6 +543,7 @@ def test_a_batch_sampler_around_a_distributed_sampler_gives_each_rank_its_own_ba
 
 @pytest.mark.parametrize("num_workers", [0, 1])
 @pytest.mark.parametrize("change", ["joins", "leaves"])
+@pytest.mark.ci_cases("joins-0", "leaves-0")
 def test_a_resize_deals_each_of_ddps_batches_once(change, num_workers):
     seen = []
 

@@ -196,6 +196,7 @@ def test_a_planned_leave_in_an_evaluation() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_joiner_waits_for_the_next_training_step() -> None:
     workers_seen: list[tuple[int, int]] = []
 
@@ -245,6 +246,7 @@ def test_a_joiner_that_evaluates_first_does_not_mix_it_up_with_training() -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_worker_that_misses_the_last_round_still_has_the_answer() -> None:
     def worker(world: Any) -> list[Any]:
         model = classifier(seed=world.number)

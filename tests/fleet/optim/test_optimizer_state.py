@@ -196,6 +196,7 @@ def fleet_run(make, *, stop_at=None, **options):
     ],
 )
 @pytest.mark.fast_cases(2)
+@pytest.mark.ci_cases("Named", "make1", "fabric_optimizer")
 def test_joins_idle_steps_and_resumes_equal_the_plain_loop(make, tmp_path, caplog):
     expected = plain_run(make)
     fleet_run(make, run_dir=tmp_path, stop_at=4)

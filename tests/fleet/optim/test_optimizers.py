@@ -164,6 +164,20 @@ every_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 @pytest.mark.parametrize(
     "sync", [None, shoal.sync.Leader(sync_every=2)], ids=["allreduce", "leader"]
 )
+@pytest.mark.ci_cases(
+    "allreduce-one_cycle",
+    "allreduce-one_cycle_by_shoal",
+    "allreduce-sequential",
+    "allreduce-function_in_state",
+    "allreduce-per_epoch",
+    "allreduce-plateau",
+    "allreduce-writes",
+    "allreduce-tensor_lr",
+    "allreduce-no_lr",
+    "allreduce-fp16",
+    "leader-plateau",
+    "leader-no_lr",
+)
 def test_alone_and_resumed(script, sync, tmp_path, caplog):
     options = {"sync": sync, "run_dir": tmp_path, "resume": True}
     for step in (4, 6):

@@ -100,6 +100,7 @@ def test_a_scheduler_that_shoal_steps_follows_the_samples():
 
 @pytest.mark.parametrize(("first", "second"), [("sgd", "sgd"), ("sgd", "adamw"), ("adamw", "sgd")])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_a_registered_optimizer_is_scaled_too(first, second, default_group):
     def worker(world):
         models = [DistributedDataParallel(make_model()) for _ in range(2)]

@@ -100,6 +100,7 @@ def linear(optimizer, steps):
 
 @pytest.mark.parametrize("own", [False, True])
 @pytest.mark.parametrize("make", [cosine, with_warm_up, as_transformers, linear])
+@pytest.mark.release_check
 def test_a_schedule_that_misses_the_end_of_the_run_is_reported(make, own, caplog):
     run = partial(train, make=make, stretch=False, own=own)
     run_workers(2, partial(run, planned=24))

@@ -129,6 +129,7 @@ def test_a_count_under_a_sync_rule_is_reported(tmp_path, caplog):
 @pytest.mark.parametrize("style", STYLES)
 @pytest.mark.parametrize("freezes", [False, True])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases("False-fleet.backward")
 def test_a_retried_batch_keeps_its_number(caplog, style, freezes):
     def worker(world):
         return train(

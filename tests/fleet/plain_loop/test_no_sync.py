@@ -116,6 +116,7 @@ def check_equal(script, **options):
     ],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_gradients_are_sent_once_per_update(script, options, share):
     assert check_equal(script, **options) == pytest.approx(share)
 
@@ -186,6 +187,7 @@ def test_a_stop_on_one_worker_ends_at_the_last_update_and_a_resume_continues(
     ],
     ids=str,
 )
+@pytest.mark.ci_cases("2-[4]-[0, 1]-None", "1-[0, 2]-[0, 1]-9")
 def test_a_failure_repeats_the_whole_accumulation(min_workers, exchanges, failing, local_batch):
     script = Script(min_workers=min_workers, local_batch=local_batch, set_to_none=False)
     expected = run_workers(2, script)
@@ -202,6 +204,7 @@ def test_a_failure_repeats_the_whole_accumulation(min_workers, exchanges, failin
     [ThreadScript(kills={0: 1}, joins={2: 2}), ThreadScript(leaves={1: 0}, joins={2: 1})],
     ids=["kill", "leave"],
 )
+@pytest.mark.release_check
 def test_a_new_worker_takes_over_an_accumulation(events):
     expected = run_workers(2, Script())[0][0]
     results = [each for each in run_workers(3, Script(), events) if not isinstance(each, Ended)]

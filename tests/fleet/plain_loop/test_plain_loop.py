@@ -97,6 +97,15 @@ def test_one_worker_has_the_bits_of_plain_pytorch(options):
 @pytest.mark.slow
 @pytest.mark.parametrize("batch", [2, 3], ids=["micro-batches", "idle worker"])
 @pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.ci_cases(
+    "steady-micro-batches",
+    "kill in an accumulation-micro-batches",
+    "kill in an accumulation-idle worker",
+    "kill in an update-idle worker",
+    "leave-idle worker",
+    "kill and join-idle worker",
+    "one worker sees a failure-idle worker",
+)
 def test_workers_equal_plain_pytorch(script, batch):
     def worker(world):
         return Script().train(batch, world=world, batch_policy="constant:6")
@@ -171,6 +180,7 @@ def test_the_scaling_rule_and_the_schedule_see_the_accumulated_batch():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.release_check
 def test_a_loop_evaluates_after_any_batch_and_keeps_buffers_as_fleet_step_does(script):
     def worker(world, is_plain):
         torch.manual_seed(0)
@@ -522,6 +532,7 @@ def ddp_script(tmp_path_factory):
         ("forward 16", "split"),
     ],
 )
+@pytest.mark.release_check
 def test_a_ddp_script_equals_ddp_when_rank_zero_is_killed(tmp_path, ddp_script, fault, optimizer):
     code, log = launch(tmp_path, "--workers", "2:2", ddp_script, tmp_path / optimizer, fault)
     assert code == 0 and "Training changes" not in log, log

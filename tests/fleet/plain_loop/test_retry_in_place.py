@@ -67,6 +67,7 @@ def train(world, **options):
 
 @pytest.mark.parametrize("options", [{}, {"deterministic": True}], ids=str)
 @pytest.mark.parametrize("failing", [[0], [1], [3, 4], [4, 5, 6]], ids=str)
+@pytest.mark.release_check
 def test_the_loop_body_runs_once_per_step(failing, options):
     script = ThreadScript(failures={exchange: [0, 1] for exchange in failing})
     expected = run_workers(2, lambda world: train(world, **options))
@@ -75,6 +76,7 @@ def test_the_loop_body_runs_once_per_step(failing, options):
 
 
 @pytest.mark.parametrize("exchange", [0, 1, 3, 4, 10])
+@pytest.mark.release_check
 def test_a_worker_that_alone_sees_the_failure_takes_the_peers_step(exchange):
     expected = run_workers(2, train)[0][0]
     for state, _ in run_workers(2, train, ThreadScript(failures={exchange: [1]})):

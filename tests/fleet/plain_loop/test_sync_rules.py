@@ -153,6 +153,7 @@ def test_without_a_failure_it_counts_each_batch_under_fixed_rounds(results):
         pytest.param("leader:sync_every=4,trigger=background", marks=pytest.mark.release_check),
     ],
 )
+@pytest.mark.release_check
 def test_all_workers_validate_one_model_through_a_kill_a_leave_and_a_join(sync, tmp_path):
     (tmp_path / "events.toml").write_text(EVENTS)
     options = ["--workers", "1:3", "--sync", sync, "--script", "events.toml", "--run-dir", "run"]

@@ -249,6 +249,7 @@ if fleet.is_primary:
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("averages", ["once", "every pass"])
+@pytest.mark.release_check
 def test_workers_are_killed_in_an_accumulation_and_after_an_update(
     tmp_path, pytestconfig, averages
 ):

@@ -234,6 +234,7 @@ SHOAL_RUN = ["shoal", "run", "--no-report", "--run-dir", "run", "--workers"]
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_real_workers_keep_their_ranks_state_through_kills_and_a_preemption(tmp_path):
     run_script(tmp_path, *SHOAL_RUN, "2:2", faults=["kill-0", "kill-1", "preempt"], code=75)
     results = run_script(tmp_path, *SHOAL_RUN, "2:2", "--resume")
@@ -241,12 +242,14 @@ def test_real_workers_keep_their_ranks_state_through_kills_and_a_preemption(tmp_
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_real_worker_takes_over_rank_zero_from_one_that_leaves(tmp_path):
     ((draws, _),) = run_script(tmp_path, *SHOAL_RUN, "2", faults=["signal"])
     assert draws[:9] == expected_draws(0)[0]
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_checkpoint_under_torchrun_holds_every_rank(tmp_path):
     launcher = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     launcher.append("--nproc-per-node=2")

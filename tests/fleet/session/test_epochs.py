@@ -82,6 +82,7 @@ def whole() -> Seen:
 @pytest.mark.parametrize("die_in", [0, 1, 2])
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_interrupted_evaluation_is_repeated_after_resume(
     tmp_path: Path, whole: Seen, die_in: int, workers: int
 ) -> None:
@@ -121,6 +122,7 @@ def test_all_workers_leave_during_an_evaluation(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_worker_that_joins_a_resumed_evaluation_waits(tmp_path: Path) -> None:
     life(VirtualWorld(2), die_in=1, checkpoint=True, run_dir=tmp_path / "0")
     entry = 0
@@ -149,6 +151,7 @@ def test_a_worker_that_joins_a_resumed_evaluation_waits(tmp_path: Path) -> None:
     ),
     kill=st.none() | st.integers(1, 20),
 )
+@pytest.mark.ci_cases()
 def test_workers_agree_on_completed_epochs(
     joins: dict[int, int], failures: dict[int, set[int]], kill: int | None
 ) -> None:

@@ -453,6 +453,7 @@ def test_one_leaves_where_the_others_evaluate(epoch: int, how: str) -> None:
 
 @pytest.mark.parametrize("failing", [{0}, {2}, {0, 1}, {0, 1, 2}])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_last_exchange_may_fail(failing: set[int]) -> None:
     """After 3 epochs of 2 steps and 2 rounds comes exchange 12, after which all end together."""
 
@@ -466,6 +467,7 @@ def test_the_last_exchange_may_fail(failing: set[int]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_worker_joins_at_the_final_barrier() -> None:
     def worker(world: Any) -> tuple[int, list[Any]]:
         return scored(world, lambda e, when: False)

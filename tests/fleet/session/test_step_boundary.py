@@ -103,6 +103,7 @@ def count_around_validation(world, run_dir, *, saves_in=None):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", [1, 10])
+@pytest.mark.release_check
 def test_a_stop_in_a_validation_does_not_repeat_what_preceded_it(tmp_path, exchange):
     def run(name, script=None):
         return run_workers(2, lambda world: count_around_validation(world, tmp_path / name), script)

@@ -46,6 +46,9 @@ def run(world=None, *, how="stop", at_step=None, at_epoch=None, **options):
 @pytest.mark.parametrize("where", [{"at_step": 5}, {"at_step": 26}, {"at_epoch": 1}])
 @pytest.mark.slow
 @pytest.mark.ci_covers(2)
+@pytest.mark.ci_cases(
+    "where0-stop-sync0", "where1-stop and break-sync0", "where2-stop-sync1", "where2-break-sync0"
+)
 def test_the_model_is_kept_and_the_run_resumes(tmp_path, sync, how, where):
     model, steps, _ = run(how=how, sync=sync, run_dir=tmp_path, **where)
     assert steps == where.get("at_step", 26)
@@ -143,6 +146,7 @@ MODES = {
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mode", keep_in_ci(MODES, 2))
+@pytest.mark.release_check
 def test_a_joiner_stops_the_run_and_the_resumed_run_ends_by_break(tmp_path, mode):
     groups = 2 if mode == "groups" else 1
     which = "leader" if mode == "groups" else None

@@ -146,6 +146,7 @@ CASES = [
 
 @pytest.mark.parametrize(("form", "kind"), CASES)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases("set-up-stream", "endless-persistent", "first only-shuffle")
 def test_resumes_and_retries_have_the_undisturbed_batches(form, kind, tmp_path, caplog):
     expected = train(form, kind)
     assert len(expected) == STEPS and len(set(map(tuple, expected.values()))) > 3

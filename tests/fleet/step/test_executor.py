@@ -36,6 +36,7 @@ def close(a: Run, b: Run, tolerance: float = 1e-6) -> None:
 @pytest.mark.parametrize("workers", [2, 3, 4, 8])
 @pytest.mark.parametrize("micro", [2, 3, 4])
 @pytest.mark.slow
+@pytest.mark.ci_cases("3-2", "4-2")
 def test_threads_equal_virtual_equal_one_batch(workers: int, micro: int) -> None:
     settings: dict[str, Any] = {
         "batch_policy": "constant:16",
@@ -80,6 +81,7 @@ def dropping(seed: int) -> nn.Sequential:
 
 @pytest.mark.parametrize("kind", ["heavy_ball", "adamw"])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_deterministic_mode_is_bit_exact(kind: str) -> None:
     """Covers dropout, BatchNorm and clipping on 1 to 4 virtual and threaded workers."""
     settings: dict[str, Any] = {
@@ -114,6 +116,7 @@ def test_deterministic_mode_through_membership_changes() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_default_mode_differs_only_by_rounding() -> None:
     settings: dict[str, Any] = {"batch_policy": "constant:16", "local_batch": 4}
     one = train(model=dropping(0), **settings)
@@ -196,6 +199,7 @@ def test_parameters_that_only_some_workers_use(kind: str) -> None:
 @pytest.mark.parametrize("norm", [False, True])
 @pytest.mark.parametrize("deterministic", [False, True])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_idle_workers_stay_equal_under_clipping(norm: bool, deterministic: bool) -> None:
 
     def make(seed: int) -> nn.Sequential:

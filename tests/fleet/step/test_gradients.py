@@ -226,6 +226,7 @@ torch.save(COMBINED.train(local_batch=4, {options}), os.environ["SHOAL_WORKER"] 
     ],
     ids=["periodic", "groups"],
 )
+@pytest.mark.ci_cases("groups")
 def test_two_processes_under_a_sync_rule(options: str, flags: list[str], tmp_path: Path) -> None:
     root = str(Path(__file__).parents[3])
     (tmp_path / "train.py").write_text(SCRIPT.format(root=root, options=options))

@@ -98,6 +98,7 @@ def test_sync_with_uneven_micro_batch_counts(make: Any) -> None:
     assert runs[0].scores[-1]["loss"] < runs[0].scores[0]["loss"] * 1.2
 
 
+@pytest.mark.release_check
 def test_sync_with_idle_workers() -> None:
     runs = on_threads(4, batch_norm="sync", batch_policy="constant:8", local_batch=8)
     assert all(same_bits(run.model, runs[0].model) for run in runs)

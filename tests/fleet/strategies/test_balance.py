@@ -162,6 +162,7 @@ def test_noise_does_not_move_equal_workers_and_does_not_hide_a_slow_one(workers,
 @pytest.mark.usefixtures("short_windows")
 class TestRuns:
     @pytest.mark.parametrize("deterministic", [False, True])
+    @pytest.mark.release_check
     def test_the_faster_worker_takes_more_and_the_result_is_the_same(self, deterministic, caplog):
         def loop(worker):
             total = 0.0
@@ -205,6 +206,7 @@ class TestRuns:
 
     @pytest.mark.parametrize("at", [6, 7, 10])
     @pytest.mark.parametrize("event", ["kills", "leaves", "joins", "failures"])
+    @pytest.mark.release_check
     def test_changes_of_membership_do_not_change_the_bits(self, event, at):
         def loop(worker):
             direct(worker, classes(480), max_steps=19)
@@ -327,6 +329,7 @@ def train_in_process(board, slot):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_real_workers_keep_the_bits_through_a_kill(tmp_path):
     run = Run(tmp_path)
     with run.herd:

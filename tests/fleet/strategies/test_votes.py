@@ -116,6 +116,7 @@ RUNS = {
 
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_all_workers_commit_an_exchange_or_none_does(name):
     options, ordinary = RUNS[name]
     clean = Run(options)

@@ -220,6 +220,7 @@ class CachingImages(torch.utils.data.Dataset):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_data_sets_cache_and_its_index_come_from_the_same_worker(tmp_path):
     def train(world, steps, **options):
         model, _, fleet = start(world=world, carry_variables=True, **options)
@@ -636,6 +637,7 @@ def test_a_registered_container_keeps_its_aliases_and_spares_replaced_items(tmp_
 
 @pytest.mark.parametrize("holder", ["variable", "closure", "attribute", "hidden"])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases("hidden")
 def test_an_unregistered_scheduler_is_found_or_reported(holder, tmp_path, caplog):
     def make_step(optimizer):
         scheduler = LambdaLR(optimizer, lambda step: 0.5**step)

@@ -69,6 +69,7 @@ def compare(workers):
         ),
     ],
 )
+@pytest.mark.ci_cases("pass-read = [random.random()].pop")
 def test_a_later_worker_is_forked_with_the_imports_of_main(workers, before, library):
     install(workers, before, library)
     assert compare(workers) == (True, "")
@@ -143,6 +144,7 @@ def test_the_server_imports_before_a_worker_is_needed(workers):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.release_check
 def test_every_module_that_a_script_may_import_can_be_preloaded(workers):
     root = Path(shoal.__file__).parent
     paths = [*root.glob("*/__init__.py"), *root.glob("integrations/**/*.py"), root / "errors.py"]

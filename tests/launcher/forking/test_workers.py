@@ -141,6 +141,7 @@ def test_unseeded_generators_differ_between_workers(workers, generator):
         ("os.environ['VERBOSE'] = '1'", False),
     ],
 )
+@pytest.mark.release_check
 def test_nothing_is_imported_ahead_of_a_variable_that_it_reads(workers, line, is_left_to_workers):
     workers.install(TORCH)
     script = f"""
@@ -194,6 +195,7 @@ def test_an_edited_script_gets_its_own_imports(workers):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_real_libraries(workers):
     script = """
         import os
@@ -222,6 +224,7 @@ def test_each_worker_has_its_own_temporary_directories_of_wandb(workers):
     assert workers.compare(script) == (0, "")
 
 
+@pytest.mark.release_check
 def test_a_spawned_loader_process_finds_the_scripts_classes(workers):
     script = """
         import multiprocessing, witness
@@ -292,6 +295,7 @@ def test_workers_that_wait_for_imports_can_be_ended_and_outlast_the_server(worke
 
 
 @pytest.mark.parametrize("options", [(), ("--no-fork",)])
+@pytest.mark.release_check
 def test_shoal_run_forks_unless_it_is_told_not_to(workers, options):
     path = os.pathsep.join([str(workers.directory / "site-packages"), os.environ["PYTHONPATH"]])
     script = f"import witness\nwitness.report()\n{TRAIN}"

@@ -64,6 +64,7 @@ def test_winning_rates_at_a_boundary_or_missing_are_found(positions):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_stopped_comparison_resumes_and_judges_only_when_finished(tmp_path, monkeypatch):
     # Every study trains on the digits in this process, to a goal that takes a few steps.
     def run_here(spec, path, **_):

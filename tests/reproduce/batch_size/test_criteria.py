@@ -14,7 +14,11 @@ from shoal.testing.synthetic_curves import SyntheticCurves
 from tests.workloads import synthetic_study
 
 # Keep the module on one worker so that its fixtures are built once.
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("batch_size_judges")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("batch_size_judges"),
+    pytest.mark.release_check,
+]
 
 SGD = SyntheticCurves(smallest_steps=100, fewest_samples=3200, goal=0.06, luck=0.1)
 HEAVY = dataclasses.replace(SGD, smallest_steps=25, largest_rate=4.0)

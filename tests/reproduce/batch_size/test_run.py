@@ -86,6 +86,7 @@ def compared(study: studies.AnalyzedStudy) -> crosscheck.CrossCheck:
 
 
 @pytest.mark.parametrize("kind", ["stopped_early", "whole"])
+@pytest.mark.release_check
 def test_crosscheck_agrees_with_the_analysis(request: pytest.FixtureRequest, kind: str) -> None:
     study: studies.AnalyzedStudy = request.getfixturevalue(kind)
     differences = compared(study)
@@ -97,6 +98,7 @@ def test_crosscheck_agrees_with_the_analysis(request: pytest.FixtureRequest, kin
     assert any(fit is not None for fit in study.analysis.main.fits.values())
 
 
+@pytest.mark.release_check
 def test_unspent_sample_budgets_are_skipped(whole: studies.AnalyzedStudy) -> None:
     # 500 steps: 4,000 samples are spent from B = 8 on, 8,000 from B = 16 on.
     table = verdicts.budget_table(whole)
@@ -106,6 +108,7 @@ def test_unspent_sample_budgets_are_skipped(whole: studies.AnalyzedStudy) -> Non
     assert all(value is not None and 0 < value < 2.5 for value in values)
 
 
+@pytest.mark.release_check
 def test_crosscheck_detects_a_modified_row(
     tmp_path: Path, stopped_early: studies.AnalyzedStudy
 ) -> None:
@@ -125,12 +128,14 @@ def test_crosscheck_detects_a_modified_row(
     assert claim.verdict is ClaimVerdict.NOT_SHOWN and "differ" in str(claim.value)
 
 
+@pytest.mark.release_check
 def test_empty_crosscheck_is_not_shown() -> None:
     assert (
         PAPER.claims["P11"].judge(crosscheck.CrossCheck(1e-6), ()).verdict is ClaimVerdict.NOT_SHOWN
     )
 
 
+@pytest.mark.release_check
 def test_rederived_likelihood_matches_known_values() -> None:
     """One search of sigma 1 around ln 10: between -1 and 1 sd, and beyond 1 sd."""
     e = math.e
@@ -143,6 +148,7 @@ def test_rederived_likelihood_matches_known_values() -> None:
     assert whole == pytest.approx(math.log(0.6826894921), rel=1e-8)
 
 
+@pytest.mark.release_check
 def test_recentered_searches_replace_the_originals(
     tmp_path: Path, stopped_early: studies.AnalyzedStudy
 ) -> None:
@@ -230,6 +236,7 @@ def test_default_run_judges_all_but_the_long_claims(
     assert "0 of 270" in document["not_run"]["C8"]
 
 
+@pytest.mark.release_check
 def test_invalid_options_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be combined"):
         run(tmp_path, is_quick=True, is_long=True)

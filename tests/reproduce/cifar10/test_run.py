@@ -114,6 +114,7 @@ def reproduce(tmp_path, monkeypatch):
         pytest.param("batch-size", marks=[pytest.mark.release_check, pytest.mark.processes]),
     ],
 )
+@pytest.mark.release_check
 def test_verdicts_follow_from_the_stored_runs_alone(reproduce, name, tmp_path):
     assert {claim.verdict for claim in reproduce(name, None).claims} == {"not run"}
     trained = reproduce(name).to_dict()
@@ -131,6 +132,7 @@ def test_verdicts_follow_from_the_stored_runs_alone(reproduce, name, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_an_interrupted_experiment_repeats_only_the_missing_run(reproduce, monkeypatch, capsys):
     simulate, calls = training.simulate, []
 
@@ -149,6 +151,7 @@ def test_an_interrupted_experiment_repeats_only_the_missing_run(reproduce, monke
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_rate_at_the_edge_of_its_grid_withholds_the_claims(reproduce, monkeypatch):
     def train(table, settings, work):
         error = {"linear": 30.0, "dynamic": 20.0}[settings["scaling"]["name"]]
@@ -164,6 +167,7 @@ def test_a_rate_at_the_edge_of_its_grid_withholds_the_claims(reproduce, monkeypa
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_grid_grows_while_its_largest_rate_is_the_best(tmp_path, monkeypatch):
     errors = {0.025: 8.9, 0.05: 7.7, 0.1: 7.8, 0.2: 7.5, 0.4: 8.0}
 
@@ -178,6 +182,7 @@ def test_the_grid_grows_while_its_largest_rate_is_the_best(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, monkeypatch):
     data = write_smoke_data("cifar10", tmp_path) | {"holdout": 64, "width": 2}
     table = TABLES["dynamic-resnet8"] | {"workers": [4, 8]}
@@ -244,6 +249,7 @@ def test_every_stored_run_comes_from_the_command():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_added_seeds_reuse_the_stored_runs_and_count_only_together(reproduce, monkeypatch):
     trained = []
 
@@ -409,6 +415,7 @@ def test_a_claim_that_is_not_shown_has_a_reason(id, differences, reason):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_seeds_train_apart_and_share_their_baseline_and_precision(tmp_path, monkeypatch):
     trained = []
 
@@ -438,6 +445,7 @@ def test_seeds_train_apart_and_share_their_baseline_and_precision(tmp_path, monk
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_the_averaged_worker_takes_a_simulated_workers_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(training, "_ERROR", "cross_entropy_error")
     data = write_smoke_data("cifar10", tmp_path) | {"width": 2, "precision": "float32"}

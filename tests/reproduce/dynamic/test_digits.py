@@ -16,7 +16,7 @@ from shoal.scaling.base import GradientNoise, Rule
 from shoal.scaling.registry import by_name
 from tests.reproduce.problems.test_digits_mlp import unstack
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 EPOCHS = 5
 WORKER_SAMPLES = 8

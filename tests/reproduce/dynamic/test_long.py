@@ -90,6 +90,7 @@ def test_spot_trace_drops_and_repeats() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_stopped_experiment_resumes_and_needs_every_run(images, tmp_path: Path) -> None:
     with pytest.raises(ResumableStop, match="2 of 15"):
         run(PAPER, tmp_path, is_long=True, long_limit=2)

@@ -5,7 +5,7 @@ import pytest
 from shoal.reproduce.dynamic import quadratic
 from tests.reproduce.support import create_context
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 
 def test_results_match_the_reference_table_and_the_criteria() -> None:

@@ -73,12 +73,14 @@ def test_command_writes_files_and_prints_results(
     assert page.count("data:image/svg+xml") == 5 and "http" not in page.split("<body>")[0]
 
 
+@pytest.mark.release_check
 def test_json_is_one_document_on_stdout(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
     code, shown, _ = call("--json", "--out", str(tmp_path))
     assert code == 0
     assert json.loads(shown) == json.loads((tmp_path / "result.json").read_text())
 
 
+@pytest.mark.release_check
 def test_long_run_stops_at_the_limit_and_resumes(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
     code, _, logs = call("--long", "--long-cells", "4", "--out", str(tmp_path))
     assert code == 75
@@ -94,6 +96,7 @@ def test_long_run_stops_at_the_limit_and_resumes(tiny: pytest.MonkeyPatch, tmp_p
     assert len(list((tmp_path / "long").iterdir())) == 15
 
 
+@pytest.mark.release_check
 def test_sigterm_keeps_finished_runs(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
     real, started = long.train_and_evaluate, []
 
@@ -119,6 +122,7 @@ def test_sigterm_keeps_finished_runs(tiny: pytest.MonkeyPatch, tmp_path: Path) -
         (("--long", "--long-cells", "0"), "at least 1"),
     ],
 )
+@pytest.mark.release_check
 def test_invalid_option_prints_one_line_and_writes_nothing(
     tmp_path: Path, arguments: tuple[str, ...], said: str
 ) -> None:
@@ -128,6 +132,7 @@ def test_invalid_option_prints_one_line_and_writes_nothing(
     assert shown == "" and not (tmp_path / "d").exists()
 
 
+@pytest.mark.release_check
 def test_out_that_is_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "d").write_text("mine")
     code, _, logs = call("--out", str(tmp_path / "d"))
@@ -135,6 +140,7 @@ def test_out_that_is_a_file_is_refused(tmp_path: Path) -> None:
     assert (tmp_path / "d").read_text() == "mine"
 
 
+@pytest.mark.release_check
 def test_default_and_quick_seeds_are_disjoint() -> None:
     quick = digits.choose_seeds(
         load_paper("dynamic").experiments[1].settings,

@@ -27,7 +27,7 @@ from shoal.sync import EASGD, Independent, Leader
 from shoal.workloads.load import load_workload
 from tests.reproduce.support import create_context
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 
 def measure(name: str, **changes):
@@ -48,7 +48,6 @@ def small(rule: object, **changes: object) -> SimulationConfig:
     return SimulationConfig(workload=load_workload("digits_tiny"), rule=rule, **(values | changes))  # type: ignore[arg-type]
 
 
-@pytest.mark.release_check
 def test_analytic_problems_match_known_results() -> None:
     parts = [
         measure("E1"),
@@ -64,7 +63,6 @@ def test_analytic_problems_match_known_results() -> None:
             assert any(CONTROL in row for row in table.values)
 
 
-@pytest.mark.release_check
 def test_theorem_2_and_4_bounds_hold() -> None:
     ratios = [theorems.decrease_ratio(*theorems.random_case(seed)) for seed in range(20)]
     assert 0.1 < max(ratios) <= 1
@@ -178,7 +176,6 @@ def test_training_loss_on_fixed_shards_triggers_the_lock_in_alarm() -> None:
     assert isinstance(redrawn, float) and redrawn < 0.6
 
 
-@pytest.mark.release_check
 def test_faulty_and_misreporting_workers() -> None:
     part = measure("E10", seeds=[5], recipe={"samples": 320 * 128})
     rows = {(row[0], row[1]): row for row in part.tables[0].values}
@@ -191,7 +188,6 @@ def test_faulty_and_misreporting_workers() -> None:
     assert value["lie, verify, excess"] < 1 < value["lie, self-evaluated probe, excess"]
 
 
-@pytest.mark.release_check
 def test_stragglers_wait_under_the_fixed_trigger_only() -> None:
     part = measure("E12", recipe={"samples": 16 * 64 * 3 * 2})
     idle = part.raw["E12"]

@@ -142,6 +142,7 @@ def test_fleet_is_killed_on_timeout(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_three_real_workers_train_the_weights_of_one_process(tmp_path: Path) -> None:
     found = processes.start({"steps": STEPS}, tmp_path / "run", timeout=100)
     assert found.exit_code == 0, found.stderr

@@ -19,6 +19,7 @@ from shoal.testing.links import Board, BoardLink
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_estimated_request_size_matches_real_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -70,12 +70,14 @@ def test_command_writes_files_and_prints_results(short: pytest.MonkeyPatch, tmp_
     )
 
 
+@pytest.mark.release_check
 def test_json_is_one_document_on_stdout(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     code, shown, _ = call("--json", "--out", str(tmp_path))
     assert code == 0
     assert json.loads(shown) == json.loads((tmp_path / "result.json").read_text())
 
 
+@pytest.mark.release_check
 def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
     short: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -114,6 +116,7 @@ def test_long_run_stops_at_the_limit_and_resumes(short: pytest.MonkeyPatch, tmp_
     assert verdicts["L1"] == verdicts["L2"] == "not shown"
 
 
+@pytest.mark.release_check
 def test_sigterm_keeps_finished_runs(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     real, started = comparison.run_trial, []
 
@@ -131,6 +134,7 @@ def test_sigterm_keeps_finished_runs(short: pytest.MonkeyPatch, tmp_path: Path) 
     assert len(list((tmp_path / "long").iterdir())) == 2
 
 
+@pytest.mark.release_check
 def test_cache_with_other_settings_is_rejected(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     call("--long", "--long-cells", "1", "--out", str(tmp_path))
     use(short, {"long, this call": {"training": SETTINGS | {"rounds": 3}}})
@@ -147,6 +151,7 @@ def test_cache_with_other_settings_is_rejected(short: pytest.MonkeyPatch, tmp_pa
         (("--processes", "0"), "--processes must"),
     ],
 )
+@pytest.mark.release_check
 def test_invalid_option_prints_one_line_and_writes_nothing(
     tmp_path: Path, arguments: tuple[str, ...], said: str
 ) -> None:
@@ -156,6 +161,7 @@ def test_invalid_option_prints_one_line_and_writes_nothing(
     assert shown == "" and not (tmp_path / "d").exists()
 
 
+@pytest.mark.release_check
 def test_experiments_cover_all_claims_and_quick_is_a_subset() -> None:
     quick = {id for e in PAPER.experiments if e.when == "always" for id in e.claims}
     whole = {id for e in PAPER.experiments if e.when != "long" for id in e.claims}
@@ -164,6 +170,7 @@ def test_experiments_cover_all_claims_and_quick_is_a_subset() -> None:
     assert quick < whole == judged - {"L1", "L2", "L3", "G1", "G2", "G3"}
 
 
+@pytest.mark.release_check
 def test_every_long_run_has_20_rounds_and_ends_with_an_evaluation() -> None:
     settings = long.read_settings(PAPER.experiments[-1].settings["training"])
     for case in settings.list_cases(long.METHODS):

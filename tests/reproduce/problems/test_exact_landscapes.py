@@ -37,6 +37,7 @@ IN_BOTH_WELLS = torch.tensor([[-1.3], [0.8]], dtype=torch.float64)
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_leader_and_follower_reach_their_fixed_points() -> None:
     # Applied after the step, this pull has the fixed point of the penalized objective.
     pull = LR * PENALTY / (1 + LR * PENALTY)

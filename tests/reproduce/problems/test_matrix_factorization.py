@@ -56,6 +56,7 @@ def ends(rank: int, seed: int) -> dict[str, float]:
 
 @pytest.mark.parametrize("rank", [1, 10])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_averaging_leaves_a_floor_and_the_leader_none(rank: int) -> None:
     found = [ends(rank, seed) for seed in range(3)]
     floor = sum(run["elastic"] for run in found) / len(found)

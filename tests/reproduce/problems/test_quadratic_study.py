@@ -108,6 +108,7 @@ def test_pruning_keeps_the_optimum() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_sgd_agrees_with_the_reference_table() -> None:
     optima = sgd_optima(QuadraticTask(), BATCHES)
     for optimum, steps, lr in zip(optima, SGD_STEPS, SGD_LR, strict=True):
@@ -119,6 +120,7 @@ def test_sgd_agrees_with_the_reference_table() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_momentum_agrees_with_the_reference_table() -> None:
     batches = BATCHES[1::2]
     optima = heavy_ball_optima(QuadraticTask(), batches, rates=16, momenta=12, zooms=3)

@@ -82,6 +82,7 @@ def advise(capsys):
 
 @pytest.mark.parametrize(("local", "c"), [(16, 1e-3), (32, 5e-3), (4, 2e-4)])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_fastest_worker_count_has_the_closed_form(analysis, local, c):
     a, g = 0.02, 1e-3
     time = StepTime(compute_seconds=a + g * local + c, worker_seconds=c)
@@ -139,6 +140,7 @@ def test_deadline_takes_the_cheapest_and_budget_the_fastest(table, advise):
 
 @pytest.mark.parametrize("limit", [("--deadline", "1s"), ("--budget", "0.1")])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_impossible_limit_names_one_that_works(table, advise, limit):
     error = advise(table, *TIMING, *limit, code=2)
     assert advise(table, *TIMING, *re.search(r"(--\w+) ([\d.]*\w+)", error).groups())["workers"]
@@ -154,6 +156,7 @@ def test_impossible_limit_names_one_that_works(table, advise, limit):
     ],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_inconclusive_study_says_what_to_run(tmp_path, advise, text, options, message):
     assert message in advise(import_table(tmp_path, text), *TIMING, *options, code=3)
 
@@ -165,6 +168,7 @@ def test_optimum_at_a_boundary_asks_to_recenter(analysis):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_table_and_page_without_learning_rates(tmp_path, capsys):
     import_table(tmp_path, TABLE.replace("lr", "note"))
     assert main(["advise", str(tmp_path), *TIMING]) == 0
@@ -214,6 +218,7 @@ def test_measure_advise_train(spec, tmp_path, advise, capsys):
     ("options", "most"), [((), None), (("--deadline", "16m"), 8), (("--budget", "2.01"), 8)]
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_worker_limit_follows_the_constraint(table, advise, options, most):
     printed = advise(table, *TIMING, "--link", "local", *options)
     stored = Measured(table).advice

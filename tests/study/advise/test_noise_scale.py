@@ -47,6 +47,7 @@ def read_rows(run):
 
 @pytest.mark.parametrize("micro_batch", [8, 32])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_estimate_is_that_of_the_per_sample_gradients(tmp_path, capsys, micro_batch):
     model = create_line()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
@@ -64,6 +65,7 @@ def test_estimate_is_that_of_the_per_sample_gradients(tmp_path, capsys, micro_ba
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_page_and_command_describe_the_estimate(tmp_path, capsys):
     model = create_line()
     train(model, torch.optim.SGD(model.parameters(), lr=0.1), 127, run_dir=tmp_path)
@@ -147,6 +149,7 @@ def test_adam_and_weights_give_the_preconditioned_norms(tmp_path, precision):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_workers_measure_what_one_does_and_training_is_unchanged(tmp_path):
     def run(name, workers, **options):
         def work(world):

@@ -126,6 +126,7 @@ def test_the_options_that_a_limited_probe_suggests_search_further(trained, capsy
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_probe_recovers_from_diverging_branches(capsys):
     recipe = parse_command("line.toml", ["--set=optimizer.lr=4.0", "--set=max_steps=1"])
     with open_workload(recipe) as workload:
@@ -149,6 +150,7 @@ def test_probe_recovers_from_diverging_branches(capsys):
     ],
 )
 @pytest.mark.fast_cases(2)
+@pytest.mark.ci_cases()
 def test_bad_input_is_explained(trained, capsys, options, recipe, message):
     Path("line.toml").write_text(recipe)
     assert main(["advise", "run", *options.split()]) == 2

@@ -78,6 +78,7 @@ def measure_default():
 
 @pytest.mark.parametrize(("best_rate", "critical"), [(0.3, 64), (1, 32), (4, 512), (1, 4096)])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_steps_are_within_a_quarter_and_commands_reach_the_loss(best_rate, critical):
     loss = partial(model_loss, best_rate=best_rate, critical=critical)
     table, _ = measure(loss)
@@ -92,6 +93,7 @@ def test_steps_are_within_a_quarter_and_commands_reach_the_loss(best_rate, criti
 @pytest.mark.parametrize("best_rate", [0.2, 1.0, 4.0])
 @pytest.mark.parametrize("critical", [32, 128, 1024])
 @pytest.mark.fast_cases(2)
+@pytest.mark.ci_cases()
 def test_steps_are_predicted_if_the_best_rate_does_not_follow_the_batch(best_rate, critical):
     def loss(batch, steps, rate=None):
         useful = batch * steps
@@ -157,6 +159,7 @@ def test_a_higher_limit_uses_every_stored_run_and_a_repetition_trains_none():
 
 @pytest.mark.parametrize("options", [{"deadline_seconds": 1e6}, {"max_workers": 4}, {"limit": 2}])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_other_limits_fit_all_stored_runs_and_train_none(options):
     loss = partial(model_loss, critical=4096)
     first = measure_large()[0].estimate
@@ -228,6 +231,7 @@ def test_an_answer_inside_the_first_table_costs_little():
     [(2, 64, 8, "--max-trainings"), (13, 12, 12, "--max-workers"), (13, 1, 1, "--max-workers")],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_limits_are_kept_and_named_at_the_edge(limit, max_workers, workers, remedy):
     loss = partial(model_loss, critical=4096)
     table, trainings = measure(loss, limit=limit, max_workers=max_workers)

@@ -157,6 +157,7 @@ def descend(kind, steps, factor):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", LOOPS)
+@pytest.mark.release_check
 def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkeypatch):
     Path("train.py").write_text(DATA + LOOPS[kind] + "open('after.txt', 'w').close()")
     script, facts = inspect_script(server, ScriptCommand("train.py"), None)
@@ -179,6 +180,7 @@ def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkey
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_constant_rate_is_evaluated_several_times_and_older_journals_open(server):
     Path("train.py").write_text(DATA + LOOPS["by hand, rare evaluation"])
     script, _ = inspect_script(server, ScriptCommand("train.py"), None)
@@ -225,6 +227,7 @@ fleet.close()
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_own_run_equals_a_script_that_changes_modes_and_state_after_an_epoch(server):
     Path("train.py").write_text("import torch; torch.manual_seed(0)" + DATA + ENDS_EPOCHS)
     script, _ = inspect_script(server, ScriptCommand("train.py"), None)
@@ -233,6 +236,7 @@ def test_own_run_equals_a_script_that_changes_modes_and_state_after_an_epoch(ser
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_own_run_may_stop_early_but_not_change_what_it_trains(server):
     def train_own(code):
         Path("train.py").write_text(DATA + LOOPS["schedule="] + f"    if epoch == 4: {code}")
@@ -435,6 +439,7 @@ def train_with_accelerate(model, optimizer):
         pytest.param(train_with_accelerate, 4, 2.0, "note", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.ci_cases()
 def test_a_rate_other_than_the_schedules_is_reported(
     train, workers, lr, outcome, monkeypatch, caplog
 ):

@@ -69,6 +69,7 @@ def test_two_runs_give_the_fastest_period():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_study_compares_rules_if_the_link_is_slow(tmp_path, capsys):
     def advise(link):
         options = ["--json", "--no-report", "--parameters=25e6", f"--link={link}"]
@@ -84,6 +85,7 @@ def test_study_compares_rules_if_the_link_is_slow(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_study_prints_the_table_of_rules_only_on_request(tmp_path, capsys):
     import_table(tmp_path, TABLE)
     command = [

@@ -119,6 +119,7 @@ def test_advice_for_something_else_is_refused(changes, options, message):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_predicted_length_follows_the_batch_across_a_resume(caplog):
     text = RECIPE + 'batch_policy = "advised"\nscaling = { name = "measured", study = "study" }\n'
     for workers, factor in [(1, 0.49), (4, 0.99), (4, 0.99)]:

@@ -110,6 +110,7 @@ def test_boundary_is_unknown_below_five_crossings():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_flat_dimension_is_insensitive_and_seldom_at_an_edge():
     flagged = insensitive = 0
     studies = 200

@@ -81,6 +81,7 @@ def test_repeats_needed_is_minimal():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_verdicts_have_nominal_error_rates():
     random = np.random.default_rng(1)
     false_different = false_equal = 0
@@ -149,6 +150,7 @@ def test_single_searches_have_a_ratio_and_no_verdict():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_fits_compare_and_normalise():
     one, two = pair(3.0, 0.05)
     first, second = fit_curve(one), fit_curve(two)

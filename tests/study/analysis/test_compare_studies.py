@@ -27,7 +27,11 @@ from shoal.trials.space import Log, Space
 from tests.study.planted import METRIC, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("compare_studies")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("compare_studies"),
+    pytest.mark.release_check,
+]
 
 BASE = Planted(
     truths={"sgd": Truth(s_min=60.0, luck=0.02)},

@@ -27,7 +27,7 @@ from shoal.trials.space import Log, Space
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("curve_table")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("curve_table"), pytest.mark.release_check]
 
 STUDY = Planted(
     truths={"sgd": Truth(luck=0.2), "heavy": Truth(s_min=30, b_crit=80, space=MOMENTUM_SPACE)},

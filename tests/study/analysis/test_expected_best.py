@@ -70,6 +70,7 @@ def test_standard_errors_come_from_whole_searches():
 
 @pytest.mark.parametrize("count", [10, 20])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_sensitivity_matches_a_smaller_search(count):
     grid = STUDY.grid
     for data in STUDY.tables():

@@ -91,6 +91,7 @@ def test_sampling_without_replacement_is_corrected_for():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_profile_intervals_have_nominal_coverage():
     batches = [1, 4, 16, 64, 256, 1024]
     hits, studies = {"b_crit": 0, "s_min": 0, "e_min": 0}, 30
@@ -130,6 +131,7 @@ def test_a_wholly_censored_batch_is_a_bound():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_b_crit_outside_the_measured_range_is_refused():
     no_plateau = fit_curve(curve([1, 2, 4, 8, 16]))
     assert no_plateau is not None and not no_plateau.is_usable
@@ -219,6 +221,7 @@ def test_the_least_spread_is_a_quarter_of_the_grid():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_planted_study_is_recovered_through_the_whole_search():
     planted = Planted(truths={"sgd": Truth(luck=0.05, width=2.5)}, repeats=3)
     settings = planted.settings

@@ -20,6 +20,7 @@ from tests.study.analysis.test_fit import made
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_t_interval_has_nominal_coverage():
     random = np.random.default_rng(0)
     hits, studies = 0, 2000

@@ -169,6 +169,7 @@ def task(workload: Workload) -> Task:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_replay_matches_direct_gradients(workload):
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=7, unit=(0.5,), parameters={"lr": 0.05}, seed=11, address="")

@@ -22,7 +22,7 @@ from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, TEST, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("rederive")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("rederive"), pytest.mark.release_check]
 
 TRIALS = 16
 STUDY = Planted(
@@ -367,7 +367,6 @@ def test_best_errors_of_a_full_study(tmp_path):
 
 
 @pytest.mark.parametrize("of_losses", [False, True])
-@pytest.mark.release_check
 def test_validation_noise(tmp_path, of_losses):
     from tests.study.analysis.test_validation_noise import SAMPLES, as_losses, with_outcomes
     from tests.study.planted import _write

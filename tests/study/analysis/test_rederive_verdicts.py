@@ -21,7 +21,7 @@ from shoal.trials.records import Budget
 from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 TRIALS = 10
 STUDY = Planted(
@@ -81,7 +81,6 @@ def profiles(terms) -> dict[str, dict[str, tuple[float, float, float]]]:
     return found
 
 
-@pytest.mark.release_check
 def test_profile_intervals(analysis, profiles):
     for curve, fit in analysis.main.fits.items():
         assert fit.is_usable

@@ -99,6 +99,7 @@ def test_finding_reports_unresolved_regimes():
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_unresolved_finding_agrees_with_measurements():
     """The summary stays consistent when B_crit is outside the measured batch sizes."""
     reported = []

@@ -64,6 +64,7 @@ def cnn(imported):
     return analyse_archive(imported, "mnist/cnn", goals=[CNN], trials=20)
 
 
+@pytest.mark.release_check
 def test_planted_steps_and_winners(cnn):
     planted = {s.path: s.result(20) for s in ARCHIVE.searches()}
     assert len(cnn.main.rows) == 14
@@ -77,6 +78,7 @@ def test_planted_steps_and_winners(cnn):
     assert all(r.censored_at for r in missed)
 
 
+@pytest.mark.release_check
 def test_the_trade_off_is_the_planted_one(cnn):
     fit = cnn.main.fits["momentum"]
     assert fit is not None and fit.is_usable
@@ -107,6 +109,7 @@ def test_studies_of_an_archive_are_compared(imported, tmp_path, capsys):
         assert expected_text in error and error.count("\n") == 1
 
 
+@pytest.mark.release_check
 def test_each_study_has_training_samples_of_its_own(imported):
     both = {"goals": [CNN], "studies": ["mnist/cnn", "mnist/fc"]}
     found = load_for_comparison([imported], **both, train_samples=[55_000, 8_192])
@@ -115,6 +118,7 @@ def test_each_study_has_training_samples_of_its_own(imported):
     assert [s.budget.feasible for s in settings] == [20, 20], "as many as both have"
 
 
+@pytest.mark.release_check
 def test_curve_takes_the_training_samples_of_an_import(imported, capsys):
     command = ["study", "curve", str(imported), "--study", "mnist/fc"]
     command += ["--goal", "val/classification_error<0.1", "--train-samples", "0"]
@@ -122,6 +126,7 @@ def test_curve_takes_the_training_samples_of_an_import(imported, capsys):
     assert "train_samples must be at least 1" in capsys.readouterr().err
 
 
+@pytest.mark.release_check
 def test_larger_may_be_better(imported):
     found = analyse_archive(imported, "imagenet/resnet_50", goals=[PRECISION])
     assert found.settings.budget.feasible == 30
@@ -137,6 +142,7 @@ def test_larger_may_be_better(imported):
         assert known == sorted(known)
 
 
+@pytest.mark.release_check
 def test_slices_are_curves_of_their_own(imported):
     split = analyse_archive(
         imported,
@@ -172,12 +178,14 @@ def test_slices_are_curves_of_their_own(imported):
         analyse_archive(imported, "mnist/cnn", goals=[CNN], split_by="dropout")
 
 
+@pytest.mark.release_check
 def test_units_come_from_the_archived_space(cnn):
     places = {e.place for edges in cnn.main.edges.values() for e in edges}
     assert RangeLocation.INSIDE in places
     assert set(cnn.parameters["momentum"]) >= {"lr", "momentum"}
 
 
+@pytest.mark.release_check
 def test_searches_use_equal_trial_counts(imported):
     with pytest.raises(UsageError, match="has 30 complete ones"):
         analyse_archive(imported, "mnist/cnn", goals=[CNN], trials=31)
@@ -185,6 +193,7 @@ def test_searches_use_equal_trial_counts(imported):
         analyse_archive(imported, goals=[CNN])
 
 
+@pytest.mark.release_check
 def test_a_search_without_enough_complete_trials_is_short_and_blocks_nothing(tmp_path):
     counts = dict.fromkeys(BATCHES, (12, 0, 1)) | {256: (9, 1, 1)}
     planted = SyntheticArchive(
@@ -214,6 +223,7 @@ def test_a_search_without_enough_complete_trials_is_short_and_blocks_nothing(tmp
         analyse_archive(out, goals=[CNN], trials=13)
 
 
+@pytest.mark.release_check
 def test_archive_without_complete_trials_is_refused(tmp_path):
     one = workload("mnist/fc/sgd", 400, 64, counts={4: (1, 1, 1)}, rows=30)
     SyntheticArchive(seed=5, workloads=[one]).write(tmp_path / "released")

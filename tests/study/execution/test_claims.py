@@ -50,6 +50,7 @@ def test_released_claim_gets_the_next_number(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_work_of_a_killed_process_is_free_at_once(tmp_path: Path) -> None:
     code = (
         "import os, signal, sys; from pathlib import Path; "
@@ -66,6 +67,7 @@ def test_work_of_a_killed_process_is_free_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_killed_owner_that_is_not_reaped_counts_as_dead(tmp_path: Path) -> None:
     code = (
         "import sys; from pathlib import Path; "

@@ -354,6 +354,7 @@ def test_negative_metric_is_rejected_when_first_seen() -> None:
 @pytest.mark.parametrize("engine", ("pool", "layers"))
 @pytest.mark.parametrize("metric", ("classification_error", "cross_entropy_error"))
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_batched_evaluation_matches_single_trials(engine, metric: str) -> None:
     generator = torch.Generator().manual_seed(5)
     x = torch.randn((700, 6), generator=generator)

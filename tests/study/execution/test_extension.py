@@ -61,6 +61,7 @@ def confirmed(path: Path, spec: StudySpec) -> list[Any]:
 
 @pytest.mark.parametrize("full", [False, True])
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_extended_study_matches_a_fresh_one(tmp_path: Path, full: bool) -> None:
     small = study(full=full)
     assert work(tmp_path / "grown", small, never, "one")
@@ -78,6 +79,7 @@ def test_extended_study_matches_a_fresh_one(tmp_path: Path, full: bool) -> None:
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_interrupted_extension_gives_the_same_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -114,6 +116,7 @@ def test_interrupted_extension_gives_the_same_results(
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_checkpoint_from_before_the_extension_resumes(tmp_path: Path) -> None:
     small = study()
     looks = iter(range(25))
@@ -126,6 +129,7 @@ def test_checkpoint_from_before_the_extension_resumes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_short_search_resumes_with_a_higher_draw_limit(tmp_path: Path) -> None:
     small = dataclasses.replace(study(feasible=6, draws=7), seed=1)
     assert work(tmp_path / "grown", small, never, "one")
@@ -143,6 +147,7 @@ def test_short_search_resumes_with_a_higher_draw_limit(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_more_steps_rerun_only_budget_limited_searches(tmp_path: Path) -> None:
     small = study(steps=300, kappa=1.0)
     assert work(tmp_path / "grown", small, never, "one")
@@ -159,6 +164,7 @@ def test_more_steps_rerun_only_budget_limited_searches(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_older_study_directory_can_be_extended(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path / "grown", small, never, "one")
@@ -177,6 +183,7 @@ def test_older_study_directory_can_be_extended(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_status_counts_the_added_work(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path / "grown", small, never, "one")
@@ -195,6 +202,7 @@ def test_status_counts_the_added_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_search_that_has_to_draw_more_is_unfinished_and_not_short(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path, small, never, "one")
@@ -207,6 +215,7 @@ def test_a_search_that_has_to_draw_more_is_unfinished_and_not_short(tmp_path: Pa
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
     small = study()
     spec, looks = larger(small, feasible=8, draws=24), iter(range(10_000))
@@ -226,6 +235,7 @@ def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_runner_processes_of_the_smaller_study_are_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,6 +256,7 @@ def test_runner_processes_of_the_smaller_study_are_replaced(
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_fewer_trials_are_another_study(tmp_path: Path) -> None:
     spec = study()
     assert not work(tmp_path, spec, lambda: True, "one")
@@ -255,6 +266,7 @@ def test_fewer_trials_are_another_study(tmp_path: Path) -> None:
 
 
 @given_examples({"fast": 10, "slow": 200}, scenarios(), st.integers(0, 2**32))
+@pytest.mark.ci_cases()
 def test_larger_search_reuses_earlier_evaluations(scenario: SearchScenario, seed: int) -> None:
     """Some trials restart, as they do when their weights are gone."""
     rng = random.Random(seed)

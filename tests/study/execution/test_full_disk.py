@@ -15,7 +15,7 @@ from shoal.study.run import begin, open_study
 from shoal.study.spec_file import load_spec
 from tests.study.runner_processes import RunnerProcesses, no_file_beyond
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(120), pytest.mark.release_check]
 
 SPEC = """
 name = "full"

@@ -54,6 +54,7 @@ def _better(goal: Goal) -> Callable[[float], bool]:
 
 
 @given_examples({"fast": 10, "slow": 300}, scenarios(), st.integers(0, 2**32))
+@pytest.mark.ci_cases()
 def test_s_matches_the_definition_in_any_order(scenario: SearchScenario, seed: int) -> None:
     lockstep, shuffled = scenario.search(), scenario.search()
     drive_search(scenario, lockstep, pick_all)
@@ -64,6 +65,7 @@ def test_s_matches_the_definition_in_any_order(scenario: SearchScenario, seed: i
 
 
 @given_examples({"fast": 10, "slow": 150}, scenarios(), st.integers(0, 2**32))
+@pytest.mark.ci_cases()
 def test_interruptions_change_nothing(scenario: SearchScenario, seed: int) -> None:
     """Rebuilt at random moments, from curves that lost a random part of their ends."""
     rng = random.Random(seed)
@@ -109,6 +111,7 @@ def test_extra_training_does_not_change_results(scenario: SearchScenario, seed: 
 
 
 @given_examples({"fast": 10, "slow": 150}, scenarios())
+@pytest.mark.ci_cases()
 def test_early_stopping_matches_full_training(scenario: SearchScenario) -> None:
     early = scenario.search()
     full = scenario.search(dataclasses.replace(scenario.budget, full=True))

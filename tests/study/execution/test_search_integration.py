@@ -37,7 +37,7 @@ from tests.study import rederive
 from tests.study.brute_force import steps as brute_force_steps
 from tests.study.search_scenarios import replay
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 CURVES = SyntheticCurves(
     smallest_steps=40,

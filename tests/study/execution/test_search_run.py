@@ -209,6 +209,7 @@ def test_missed_goal_reports_the_best_value(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("rounds", [0, 1, 2, 5])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_resumed_search_gives_the_same_results(tmp_path: Path, rounds: int) -> None:
     whole, broken = Bench(tmp_path / "whole"), Bench(tmp_path / "broken")
     assert whole.run()

@@ -128,6 +128,7 @@ def test_pilots_replace_the_assumed_steps_and_the_plain_times() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_pilot_estimates_the_steps_of_the_search(tmp_path: Path) -> None:
     x = torch.randn(256, 3, generator=torch.Generator().manual_seed(0))
     data = (x, x.argmax(1))
@@ -259,6 +260,7 @@ def test_samples_that_a_loss_needs_follow_its_spread_and_goal() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_started_study_supplies_validation_noise(tmp_path: Path) -> None:
     given = _spec(
         workload=load_workload("digits_mlp"),

@@ -24,7 +24,7 @@ from shoal.testing.synthetic_archive import (
 from shoal.trials.records import Goal, Outcome, SearchKey
 from tests.study.planted import list_crossings
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 ERROR = "val/classification_error"
 CNN = "mnist/simple_cnn_base"

@@ -31,7 +31,7 @@ from shoal.trials.records import CONFIRM, Outcome, SearchKey
 from tests.study.planted import list_crossings
 from tests.study.storage.small_study import ERROR, KEY, OTHER, write_study, write_trial
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
 SPEC = {
     "format": 1,

@@ -32,6 +32,7 @@ def files(directory):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_compaction_preserves_rows(tmp_path):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
@@ -44,6 +45,7 @@ def test_compaction_preserves_rows(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_later_rows_are_added_and_parts_merged(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "MAX_PARTS", 2)
     with StudyWriter(tmp_path / "rows" / "r.jsonl") as writer:
@@ -60,6 +62,7 @@ def test_later_rows_are_added_and_parts_merged(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_rows_read_twice_count_once(tmp_path):
     """If a journal's compacted offset is lost, its rows are read again in addition to the parts."""
     write_study(tmp_path)
@@ -86,6 +89,7 @@ def compress_journals(directory):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_archived_journals_hold_every_row(tmp_path):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
@@ -110,6 +114,7 @@ def test_runner_continues_after_its_journal_is_compressed(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_one_of_two_concurrent_compactions_wins(tmp_path, monkeypatch):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
@@ -131,6 +136,7 @@ class Killed(BaseException):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
     calls = 0
     last = 10**9
@@ -182,6 +188,7 @@ def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_killed_compactions_lose_nothing(tmp_path):
     with StudyWriter(tmp_path / "rows" / "r.jsonl") as writer:
         for number in range(40):
@@ -217,6 +224,7 @@ def test_killed_compactions_lose_nothing(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_duckdb_reads_the_tables_without_shoal(tmp_path):
     write_study(tmp_path)
     compact(tmp_path)

@@ -151,6 +151,7 @@ def test_truncation_loses_at_most_the_last_line(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_truncated_study_keeps_complete_lines(tmp_path):
     write_study(tmp_path / "a")
     write_study(tmp_path / "b")
@@ -168,6 +169,7 @@ def test_truncated_study_keeps_complete_lines(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_four_writers_and_a_reader_lose_no_row(tmp_path):
     writers = [start(tmp_path, number, EVALUATIONS) for number in range(4)]
     try:
@@ -192,6 +194,7 @@ def test_four_writers_and_a_reader_lose_no_row(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_killed_writer_loses_nothing_it_had_written(tmp_path):
     killed, other = start(tmp_path, 0, 10**6), start(tmp_path, 1, EVALUATIONS)
     try:

@@ -80,6 +80,7 @@ def test_tensorboard(load, tmp_path):
     ],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_evaluations_file_reports_changes(load, text, note):
     (row,), notes = load({"evaluations.csv": HEADER + text}, "val/loss<1")
     assert row.steps == 10 and note in notes
@@ -119,6 +120,7 @@ def summarize_training(samples, steps, epochs, seconds):
     ids=["exact", "partial step", "uncounted step", "slow", "odd", "range", "old version"],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_trainer_state_named_directly_has_its_global_batch(
     load, device_batch, summary, batch, is_certain
 ):
@@ -181,6 +183,7 @@ def test_invalid_trainer_state(load, text, message):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("store", ["file:{}/mlruns", "sqlite:///{}/mlflow.db"])
+@pytest.mark.release_check
 def test_mlflow(load, tmp_path, monkeypatch, store):
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
@@ -242,6 +245,7 @@ def test_dropped_columns_and_unmatched_runs(load):
     [("step", {}, 2), ("step", {"step_scale": 50}, 100), ("epoch", {"epoch_samples": 100}, 39)],
 )
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases()
 def test_steps_that_count_log_calls_or_epochs(load, tmp_path, column, options, steps):
     text = f"batch_size,{column},val_loss\n8,0,3\n8,1,2\n8,2,.5\n"
     (row,), notes = load({"t.csv": text}, "val/loss<1", **options)

@@ -139,6 +139,7 @@ def rounds_of(result: dict[str, Any]) -> dict[int, dict[str, Any]]:
     }
 
 
+@pytest.mark.release_check
 def test_two_groups_of_two(groups: Any, tmp_path: Path) -> None:
     run = groups()
     saved = str(tmp_path / "model.safetensors")
@@ -193,6 +194,7 @@ def pulled(row: dict[str, Any], leader: list[float]) -> list[float]:
 
 @pytest.mark.parametrize("group", [0, 1])
 @pytest.mark.parametrize("moment", ["before", "between"])
+@pytest.mark.ci_cases("between-1")
 def test_a_rank_0_that_dies_in_a_round_costs_its_group_that_round(
     groups: Any, moment: str, group: int
 ) -> None:
@@ -229,6 +231,7 @@ def test_a_rank_0_that_dies_in_a_round_costs_its_group_that_round(
     assert {r["samples_seen"] for r in found.values()} == {5 * SAMPLES // 2}
 
 
+@pytest.mark.release_check
 def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) -> None:
     """With uneven groups, kill the smaller one while the larger trains, then restart one worker."""
     run = groups()
@@ -276,6 +279,7 @@ def test_a_slow_group_that_is_not_connected_keeps_its_samples(groups: Any) -> No
     assert len(drawn) == len(set(drawn)) == SAMPLES - 4  # without the dead worker's two batches
 
 
+@pytest.mark.release_check
 def test_a_mean_of_groups_and_a_run_that_is_resumed(groups: Any, tmp_path: Path) -> None:
     rule = shoal.sync.LocalSGD(sync_every=3)
     settings = {"sync": rule, "run_dir": str(tmp_path / "run")}
@@ -339,6 +343,7 @@ def test_membership_can_change_while_waiting_for_a_slower_group(groups: Any) -> 
 
 
 @pytest.mark.parametrize("members", [1, 2])
+@pytest.mark.ci_cases("2")
 def test_groups_that_all_stop_early_save_the_leaders_model(
     groups: Any, tmp_path: Path, members: int
 ) -> None:
@@ -371,6 +376,7 @@ def test_a_group_that_has_left_its_loop_does_not_hold_up_later_epochs(groups: An
     assert sorted(n for epoch, ns in drawn if epoch == 1 for n in ns) == list(range(SAMPLES))
 
 
+@pytest.mark.release_check
 def test_a_group_whose_loss_is_not_finite_ends_all_of_its_members(groups: Any) -> None:
     run = groups()
     ids = [run.start(g, nan_at=6 if g == 1 else None, epochs=3) for g in (0, 1, 1)]

@@ -76,6 +76,7 @@ def ends(one: Run) -> dict[str, dict[str, Any]]:
     return {p.name[4:]: json.loads(p.read_text()) for p in one.directory.glob("end-*")}
 
 
+@pytest.mark.release_check
 def test_a_group_is_lost_and_its_replacement_begins_with_the_leaders_weights(
     run: Any, tmp_path: Path
 ) -> None:

@@ -19,6 +19,7 @@ for batch in fleet.steps(data, local_batch=4, max_steps=4):
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_sync_rule_compares_the_data_at_the_start(tmp_path):
     with closing(Run(tmp_path, LEADER, "--workers", "2:2")) as run:
         assert run.wait(100) == 2, run.out + run.err

@@ -24,6 +24,7 @@ print(*sys.modules)
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_an_all_reduce_run_imports_no_rounds(tmp_path):
     done = subprocess.run(
         [sys.executable, "-c", _TRAIN], cwd=tmp_path, capture_output=True, text=True

@@ -85,6 +85,7 @@ def test_leader(tmp_path):
     assert primary["last step"] == primary["checkpoint"] == 16
 
 
+@pytest.mark.release_check
 def test_a_rule_without_a_leader(tmp_path):
     primary, other = train(tmp_path, "sync=shoal.sync.LocalSGD(sync_every=2)")
     check_end_of_training([primary, other], "mean")

@@ -25,6 +25,7 @@ def counted(rows: torch.Tensor, samples: int) -> torch.Tensor:
     return torch.bincount(rows.long(), minlength=samples)
 
 
+@pytest.mark.release_check
 def test_pushes_count_once_through_membership_changes_and_failover(
     tmp_path: Path,
 ) -> None:
@@ -61,6 +62,7 @@ def test_pushes_count_once_through_membership_changes_and_failover(
     assert account["discarded"] == 0
 
 
+@pytest.mark.release_check
 def test_samples_of_nonfinite_weights_count_as_discarded(tmp_path: Path) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=400)
     (tmp_path / "w1.overflows").touch()
@@ -91,6 +93,7 @@ def test_primary_hands_over_when_its_loop_breaks(
     assert not [row for row in events if row["kind"] == "server_lost"]
 
 
+@pytest.mark.release_check
 def test_no_updates_are_lost_if_the_primary_dies_after_the_last_round(tmp_path: Path) -> None:
     task = Task(
         sync=Downpour(sync_every=PERIOD),
@@ -108,6 +111,7 @@ def test_no_updates_are_lost_if_the_primary_dies_after_the_last_round(tmp_path: 
     assert centers == [{1.0}] * 2
 
 
+@pytest.mark.release_check
 def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
     tmp_path: Path,
 ) -> None:
@@ -131,6 +135,7 @@ def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
     assert min(center.min() for center in centers) >= task.epochs
 
 
+@pytest.mark.release_check
 def test_break_between_epochs_does_not_wait_for_the_next_epoch_end(tmp_path: Path) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
     with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
@@ -143,6 +148,7 @@ def test_break_between_epochs_does_not_wait_for_the_next_epoch_end(tmp_path: Pat
     assert centers == [{2.0}] * 2
 
 
+@pytest.mark.release_check
 def test_resume_restores_the_server(tmp_path: Path) -> None:
     settings = {"run_dir": str(tmp_path / "run")}
     for epochs in (1, 2):

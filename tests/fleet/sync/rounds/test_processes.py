@@ -453,6 +453,7 @@ def test_evaluation_on_one_worker_only_is_an_error(steady: dict[str, Any]) -> No
     assert "w1 evaluates" in results[0]["error"] and "on all of them" in results[0]["error"]
 
 
+@pytest.mark.release_check
 def test_worker_can_join_at_the_last_sync_point(tmp_path: Path) -> None:
     jobs = [
         Job(name=f"{rule.name}-{at}", sync=rule, enters={1: at, 2: at + 1}, hold_seconds=0.01)
@@ -467,6 +468,7 @@ def test_worker_can_join_at_the_last_sync_point(tmp_path: Path) -> None:
             assert all(r["served"] == results[0]["served"] for r in results), job.name
 
 
+@pytest.mark.release_check
 def test_leaving_worker_waits_so_that_its_samples_count(tmp_path: Path) -> None:
     job = Job(name="parting", sync=leader(4), leaves={2: 5}, join_seconds=0.3, holds={1: (6, 1.2)})
     with Launch(tmp_path, [job]) as launch:
@@ -476,6 +478,7 @@ def test_leaving_worker_waits_so_that_its_samples_count(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", ["discard", "again"])
+@pytest.mark.release_check
 def test_a_follower_that_dies_costs_nothing_but_its_samples(tmp_path: Path, lost: str) -> None:
     job = Job(
         name="kill",
@@ -542,6 +545,7 @@ def test_a_leader_that_dies_in_its_transfer_costs_one_round_at_most(
         assert result["finite"] and result["used"] + result["discarded"] == 48 * 4
 
 
+@pytest.mark.release_check
 def test_next_best_is_evaluated_if_the_leader_dies_during_the_broadcast(tmp_path: Path) -> None:
     job = Job(
         name="kill",
@@ -565,6 +569,7 @@ def test_next_best_is_evaluated_if_the_leader_dies_during_the_broadcast(tmp_path
     assert results[0]["scores"][0]["leader"] == results[1]["scores"][0]["leader"]
 
 
+@pytest.mark.release_check
 def test_a_worker_that_dies_in_an_average(tmp_path: Path) -> None:
     job = Job(name="kill", sync=LocalSGD(sync_every=4), epochs=4, is_told=True, dies_in_sum=(1, 4))
     with Launch(tmp_path, [job]) as launch:
@@ -583,6 +588,7 @@ def test_a_worker_that_dies_in_an_average(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("period", [7, 8])
+@pytest.mark.release_check
 def test_a_lost_workers_steps_between_a_round_and_the_epoch_end(tmp_path, period):
     """An epoch has 8 steps, and w1 is killed in the next one before any round."""
     job = Job(name="kill", sync=LocalSGD(sync_every=period), is_told=True, holds={1: (9, 60.0)})
@@ -593,6 +599,7 @@ def test_a_lost_workers_steps_between_a_round_and_the_epoch_end(tmp_path, period
     assert {(r["used"], r["discarded"]) for r in results} == {(192, 0)}
 
 
+@pytest.mark.release_check
 def test_a_second_training_loop_discards_nothing(tmp_path):
     job = Job(name="twice", sync=LocalSGD(sync_every=7), epochs=1, more_epochs=1)
     with Launch(tmp_path, [job]) as launch:
@@ -601,6 +608,7 @@ def test_a_second_training_loop_discards_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("rule", [leader(4), LocalSGD(sync_every=4)], ids=lambda rule: rule.name)
+@pytest.mark.release_check
 def test_a_checkpoint_counts_the_round_of_a_failed_sync_point(tmp_path, rule):
     settings = {"run_dir": str(tmp_path / "run"), "resume": True}
     jobs = [
@@ -613,6 +621,7 @@ def test_a_checkpoint_counts_the_round_of_a_failed_sync_point(tmp_path, rule):
     assert counted(results) == dict.fromkeys(range(96), 2)
 
 
+@pytest.mark.release_check
 def test_workers_that_leave_at_consecutive_sync_points_lose_no_steps(tmp_path):
     job = Job(name="leaves", sync=LocalSGD(sync_every=4), leaves={1: 1, 2: 5}, holds={0: (6, 1.0)})
     with Launch(tmp_path, [job]) as launch:

@@ -174,6 +174,7 @@ def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> No
 )
 @pytest.mark.parametrize("stop_at", [15, 18])
 @pytest.mark.fast_cases(1)
+@pytest.mark.ci_cases("18-lookahead", "18-diloco")
 def test_resume_is_exact_at_epoch_end_and_mid_period(
     rule: SyncRule[Any], stop_at: int, tmp_path: Path
 ) -> None:
@@ -532,6 +533,7 @@ def test_when_no_loss_is_finite_it_stops_and_keeps_the_last_good_state(
 
 
 @pytest.mark.slow
+@pytest.mark.release_check
 def test_a_users_mistake_ends_a_process_with_one_line_and_status_2(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(

@@ -65,6 +65,7 @@ def test_leave_without_rounds_does_not_wait_for_the_epoch_end(tmp_path: Path) ->
         assert place.result("w0")["seen"] == place.task.samples * place.task.epochs
 
 
+@pytest.mark.release_check
 def test_membership_changes_do_not_wait_for_a_round(tmp_path: Path) -> None:
     rule = Leader(sync_every=1000, global_sync_every=1000)
     with SupervisedFleet(tmp_path, Task(sync=rule, trigger="background"), workers=2) as place:
@@ -79,6 +80,7 @@ def test_membership_changes_do_not_wait_for_a_round(tmp_path: Path) -> None:
             assert place.result(name)["seen"] == place.task.samples * place.task.epochs
 
 
+@pytest.mark.release_check
 def test_background_run_resumes_from_a_stale_lease_checkpoint(tmp_path: Path) -> None:
     rule, kept = Leader(sync_every=8, global_sync_every=8), {"run_dir": str(tmp_path / "run")}
     for epochs, more in ((2, {}), (3, {"resume": True})):
