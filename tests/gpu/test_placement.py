@@ -17,6 +17,7 @@ from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import DataLoader, IterableDataset
 
 import shoal
+from shoal.fleet.step import buffers
 from shoal.sync import DiLoCo, Leader
 from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.gpu import placement_job
@@ -123,6 +124,20 @@ def test_a_frozen_part_stays_on_the_cpu(group, tmp_path, options) -> None:
             expected(x).square().mean().backward()
             optimizer.step()
     torch.testing.assert_close(resumed.state_dict(), expected.state_dict())
+
+
+def test_running_statistics_on_two_devices_are_not_copied_in_one_call(monkeypatch) -> None:
+
+    calls = []
+    monkeypatch.setattr(buffers, "copy_all", lambda *lists: calls.append(lists))
+    model = FrozenOnCpu()
+    statistics = buffers.RunningStatistics(model)
+    statistics.begin()
+    model(DATA)
+    statistics.abort()
+    assert calls == []
+    torch.testing.assert_close(model.frozen[1].running_mean, torch.zeros(4))
+    torch.testing.assert_close(model.head[0].running_mean.cpu(), torch.zeros(4))
 
 
 def test_a_device_that_torch_does_not_know_is_named() -> None:

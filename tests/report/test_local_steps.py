@@ -6,6 +6,7 @@ import pytest
 from shoal._support.thinning import thin_steps
 from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.outputs.display import RunStatusTracker
+from shoal.launcher.outputs.local_steps import LocalSteps
 from shoal.launcher.outputs.summary import build_summary
 from shoal.report.figures import compute_throughput
 from shoal.report.run import load_run
@@ -156,6 +157,14 @@ def test_all_groups_count_although_one_finishes_early(tmp_path):
     assert run.steps.samples.tolist() == np.cumsum([40] * 4 + [10] * 8).tolist()
     assert (set(run.steps.workers), set(run.steps.global_batch)) == ({2}, {20})
     assert [row["at"] for row in run.rounds] == [160, 240]
+
+
+def test_a_run_opens_while_its_groups_have_no_rows_yet():
+    """The files of a running run are read more than once."""
+    events = [{"kind": "worker_started", "worker": f"w{n}", "group": n} for n in range(2)]
+    row = {"step": 1, "time": 1.0, "own_samples": BATCH, "samples": BATCH, "loss": 1.0}
+    (combined,) = LocalSteps(list, [row], events, []).combine([row])
+    assert (combined["step"], combined["workers"], combined["global_batch"]) == (1, 0, 0)
 
 
 def show_progress(*rows, groups=None):

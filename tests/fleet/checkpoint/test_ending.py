@@ -55,7 +55,6 @@ def test_the_files_hold_the_loops_end_and_are_complete_at_the_exit(tmp_path):
         assert entry == {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
 
 
-@pytest.mark.release_check
 def test_a_closed_fleets_model_is_freed_before_the_checkpoint_is_complete(tmp_path):
     assert "is freed: True" in launch(tmp_path, "dropped")
     check_files(tmp_path / LAST)
