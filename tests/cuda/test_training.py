@@ -177,6 +177,16 @@ TRAININGS = {
         variant=(*use_model("make_large_classifier()"), *keep_tally("classifier.state_dict()")),
         control="--batch 12",
     ),
+    "fsdp2-large": Training(
+        "fsdp2",
+        f"{SPLIT_BATCH} {OFTEN} --replica-size 2 train.py --batch 6",
+        (*port_loop("0"), REGISTER_TALLY),
+        variant=(*use_model("make_large_classifier(shards=2)"), *keep_tally("weights")),
+        control="--batch 12",
+        workers=4,
+        fewer_workers=2,
+        lost_workers=2,
+    ),
     "trainer-large": Training(
         "classifier_trainer",
         f"--adapt transformers {OFTEN} train.py",

@@ -6,6 +6,7 @@ import task
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, DistributedSampler
 
 parser = argparse.ArgumentParser()
@@ -30,7 +31,10 @@ for epoch in range(0, task.EPOCHS):
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()
         optimizer.zero_grad()
-weights = {name: value.full_tensor() for name, value in model.state_dict().items()}
+weights = {
+    name: value.full_tensor() if isinstance(value, DTensor) else value
+    for name, value in model.state_dict().items()
+}
 if dist.get_rank() == 0:
     task.save_weights(weights)
 dist.destroy_process_group()
