@@ -169,11 +169,12 @@ ci:
 	rm -rf build/cpu-seconds
 	$(MAKE) timed-install
 	$(MAKE) timed-test
-	$(MAKE) --jobs=2 --output-sync=target timed-budget timed-test-frameworks-core timed-test-install timed-lint
+	$(MAKE) --jobs=2 --output-sync=target timed-test-frameworks-core timed-test-install timed-lint
 	$(MAKE) timed-demo
 	$(BIN)/python tests/examples/check_demo.py
 	$(MAKE) timed-test-cuda-core
 	$(MAKE) timed-test-slow
+	$(MAKE) timed-budget
 	$(BIN)/python -m tests.budget report
 
 budget: install

@@ -6,20 +6,20 @@ from typing import NamedTuple
 
 from tests.budget.counter import TARGETS, read_seconds
 
-BUDGET_SECONDS = 0
+BUDGET_SECONDS = 2280
 """What all records together may take, in CPU seconds of a machine like the one that made them."""
 RECORDS = Path(__file__).with_name("cpu_seconds.txt")
 # The targets of `make ci`, each with the suite that it runs.
 CI_TARGETS = {
     "install": None,
     "test": "fast",
-    "budget": None,
     "test-frameworks-core": "frameworks",
     "test-install": "install",
     "lint": None,
     "demo": None,
     "test-cuda-core": "cuda",
     "test-slow": "slow",
+    "budget": None,  # It is last, so that a run with outdated records still measures the new ones.
 }
 
 
