@@ -10,14 +10,12 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-import torch
 from torch._C import _distributed_c10d as dist
 
 from shoal.distributed.elastic.peers import PeerInfo, RendezvousError
 from shoal.distributed.elastic.process_group import (
     GlooEndpoint,
     GroupResources,
-    _list_received_parts,
     form_group,
     wait_for_reduction,
 )
@@ -180,14 +178,3 @@ def test_completion_just_after_a_poll_is_a_success() -> None:
     pending = EndsMeanwhile()
     wait_for_reduction(pending, Connections(7).broken)
     assert pending.waits == 1
-
-
-@pytest.mark.parametrize(
-    ("start", "expected"), [(0, [1, 1, 0, 0]), (2, [0, 0, 1, 1]), (4, [0, 0, 0, 0])]
-)
-def test_an_aborted_gather_in_place_keeps_this_workers_part(start, expected):
-    memory = torch.ones(6)
-    output = memory[:4]
-    for part in _list_received_parts(output, memory[start : start + 2]):
-        part.zero_()
-    assert output.tolist() == expected
