@@ -91,16 +91,16 @@ def test_each_kind_of_use_is_found(line):
 @pytest.mark.parametrize(
     "module",
     [
-        "accelerate",
-        "accelerate_collectives",
-        "transformers",
+        "accelerate.accelerator",
+        "hugging_face.collectives",
+        "transformers.trainer",
         "lightning.loops",
         "lightning.strategy",
         "lightning.validation",
     ],
 )
 def test_what_an_adapter_overrides_or_assigns_in_its_base_class_is_listed(module):
-    pytest.importorskip(re.split(r"[._]", module)[0])
+    pytest.importorskip(module.partition(".")[0].replace("hugging_face", "accelerate"))
     adapter = importlib.import_module(f"shoal.integrations.{module}")
     inherited = {
         f"{base.__name__}.{name}"

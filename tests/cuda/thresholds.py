@@ -21,7 +21,8 @@ from shoal.fleet.step import collectives, executor, noise, rank_buffers
 from shoal.fleet.strategies import short_steps
 from shoal.fleet.sync.rounds import transport
 from shoal.fleet.variables import carried, objects
-from shoal.integrations import accelerate, rank_entries
+from shoal.integrations.accelerate import accelerator
+from shoal.integrations.shared import rank_entries
 from shoal.sync import AllReduce, distances, top_k
 
 
@@ -95,7 +96,7 @@ NOT_CROSSED = {
     "Only sync rules have them.": [transport.CHUNK_BYTES, distances._PIECE, top_k.CHUNK],
     "Only a port under torchrun has them.": [static._CHUNK_BYTES, static_rank_store._CHUNK_BYTES],
     "They need a script's own collectives.": [collectives.INLINE_BYTES, setup_client._CHUNK_BYTES],
-    "They need save hooks.": [accelerate._MAX_COMPARED_BYTES, rank_entries._MAX_HOOK_BYTES],
+    "They need save hooks.": [accelerator._MAX_COMPARED_BYTES, rank_entries._MAX_HOOK_BYTES],
     "It needs carry_variables.": [carried.SMALL_BYTES],
     "It needs a state of thousands of entries.": [rollback._MAX_ENTRIES],
     "They repeat what the steps at powers of two do.": [

@@ -7,8 +7,8 @@ import sys
 import torch
 from torch.utils.data import DataLoader
 
-from shoal.integrations import unsharding
 from shoal.integrations.accelerate import Accelerator
+from shoal.integrations.sharding import unsharding
 
 
 def die_at(place):

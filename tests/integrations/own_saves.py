@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from shoal import UsageError
-from shoal.integrations import unsharding
 from shoal.integrations.accelerate import Accelerator
+from shoal.integrations.sharding import unsharding
 
 TOKENS = torch.randint(11, (4, 6), generator=torch.Generator().manual_seed(0))
 

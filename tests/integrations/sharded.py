@@ -22,9 +22,9 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from shoal.integrations import unsharding
 from shoal.integrations.accelerate import Accelerator
 from shoal.integrations.lightning import ShoalStrategy
+from shoal.integrations.sharding import unsharding
 from shoal.integrations.transformers import elastic
 
 WORKER = os.environ.get("SHOAL_WORKER")

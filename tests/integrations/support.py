@@ -39,7 +39,12 @@ class FleetOrder(torch.utils.data.Sampler):
 
 def plan_for(workers, monkeypatch):
     """Stand in for the launcher, which tells the adapters how many workers it has started."""
-    for module in ("base", "accelerate", "transformers_arguments", "lightning.strategy"):
+    for module in (
+        "shared.run",
+        "accelerate.accelerator",
+        "hugging_face.training_arguments",
+        "lightning.strategy",
+    ):
         if (imported := sys.modules.get(f"shoal.integrations.{module}")) is not None:
             monkeypatch.setattr(imported, "count_start_workers", lambda: workers)
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from shoal.fleet.session import Lifecycle
-from shoal.integrations import framework_files
-from shoal.integrations.framework_files import FrameworkFiles
+from shoal.integrations.shared import framework_files
+from shoal.integrations.shared.framework_files import FrameworkFiles
 
 CHECKPOINTS = Path("run/checkpoints")
 

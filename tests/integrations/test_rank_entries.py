@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback, TrainingArguments
 from transformers.trainer_callback import ExportableState
 
-from shoal.integrations import accelerate as accelerate_adapter
 from shoal.integrations.accelerate import Accelerator
+from shoal.integrations.accelerate import accelerator as accelerate_adapter
 from shoal.integrations.lightning import ShoalStrategy
 from shoal.integrations.transformers import ShoalTrainer
 from shoal.testing.threads import Ended, ThreadScript, run_workers

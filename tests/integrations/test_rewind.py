@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.integrations.accelerate import Accelerator
-from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.lightning import ShoalStrategy
-from shoal.integrations.save_journal import Moment, SaveJournal
+from shoal.integrations.shared.framework_files import FrameworkFiles
+from shoal.integrations.shared.save_journal import Moment, SaveJournal
 from shoal.integrations.transformers import elastic
 from shoal.launcher.storage.bucket.mirror import is_input
 from shoal.testing.threads import ThreadScript, run_workers

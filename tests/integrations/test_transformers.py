@@ -16,8 +16,8 @@ from transformers.trainer_callback import ExportableState
 import shoal
 from shoal.check import worker_script
 from shoal.distributed.control.overrides import RunOverrides
-from shoal.integrations import transformers as adapter
 from shoal.integrations.transformers import ShoalTrainer, elastic
+from shoal.integrations.transformers import trainer as adapter
 from shoal.testing.threads import ThreadScript
 from tests.integrations import support
 from tests.integrations.support import SCRIPTS, assert_close, survivors

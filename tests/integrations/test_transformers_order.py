@@ -4,8 +4,8 @@ import pytest
 from accelerate.data_loader import BatchSamplerShard
 from torch.utils.data import BatchSampler
 
-from shoal.integrations.sample_order import acting_as_rank
-from shoal.integrations.transformers_order import _DividedBatches
+from shoal.integrations.shared.sample_order import acting_as_rank
+from shoal.integrations.transformers.order import _DividedBatches
 
 
 @pytest.mark.parametrize(("drop_last", "is_padded"), [(False, True), (True, True), (True, False)])

@@ -14,8 +14,7 @@ from transformers import TrainerCallback
 import shoal
 from shoal._support.bucket import Bucket
 from shoal.errors import UsageError
-from shoal.integrations import transformers_checkpoints
-from shoal.integrations.transformers import elastic
+from shoal.integrations.transformers import checkpoints, elastic
 from shoal.launcher.storage.bucket import mirror
 from shoal.testing.threads import ThreadScript
 from tests.faults.cluster import BucketCluster, send
@@ -57,7 +56,7 @@ def list_checkpoints(bucket, prefix):
 def test_the_best_model_outlasts_its_machine_and_reaches_a_joiner(
     new_machine, best_weight, monkeypatch
 ):
-    monkeypatch.setattr(transformers_checkpoints, "_PIECE_BYTES", 500)
+    monkeypatch.setattr(checkpoints, "_PIECE_BYTES", 500)
     new_machine("all")
     stale = build("machine1", 12)  # An earlier run left another model under the same name.
     stale.save_model(f"machine1/checkpoint-{BEST_STEP}")

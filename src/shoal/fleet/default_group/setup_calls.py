@@ -29,7 +29,7 @@ from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
 
 _BARRIER = "barrier()"
-_ACCELERATE = "shoal.integrations.accelerate_collectives:"
+_ACCELERATE = "shoal.integrations.hugging_face.collectives:"
 # Every call of a kind passes through the same lines of these, so they say nothing about its place.
 _COLLECTIVE_FUNCTIONS = (
     *(

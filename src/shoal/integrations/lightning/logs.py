@@ -9,7 +9,7 @@ from typing import Any
 
 from shoal._support.fs import atomic_path
 from shoal._support.warning_log import ignoring_warnings
-from shoal.integrations.framework_files import FrameworkFiles
+from shoal.integrations.shared.framework_files import FrameworkFiles
 
 # An event file of TensorBoard's is smaller than this while it has only its header.
 _EMPTY_EVENTS_BYTES = 100

@@ -23,7 +23,6 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.base import TrainerRun, patching
 from shoal.integrations.lightning.metrics import (
     copy_totals,
     find_metrics,
@@ -40,8 +39,10 @@ from shoal.integrations.lightning.package import (
 )
 from shoal.integrations.lightning.refusals import format_fixed_size, refuse
 from shoal.integrations.lightning.validation import BatchFetcher
-from shoal.integrations.sample_order import can_split
-from shoal.integrations.unsharding import unshard
+from shoal.integrations.sharding.unsharding import unshard
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.run import TrainerRun
+from shoal.integrations.shared.sample_order import can_split
 
 _log = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from torchmetrics import Metric
 
 from shoal._support.torch_internals import tree_leaves
 from shoal.fleet.evaluation.metrics import MetricMerger
-from shoal.integrations.base import patching
-from shoal.integrations.workers import Workers
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.workers import Workers
 
 
 def find_metrics(module: nn.Module) -> dict[str, Metric]:

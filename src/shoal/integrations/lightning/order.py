@@ -33,14 +33,20 @@ from shoal.data.loaders import GENERATORS, copy_sampler, count_ranks, is_permuta
 from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.default_group.registration import StartupReads
-from shoal.integrations.base import count_batches, patching
 from shoal.integrations.lightning.package import (
     CombinedLoader,
     RunningStage,
     _resolve_overfit_batches,
     _update_dataloader,
 )
-from shoal.integrations.sample_order import AsRank, RankBatches, SampleOrder, replace_batch_sampler
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.loaders import count_batches
+from shoal.integrations.shared.sample_order import (
+    AsRank,
+    RankBatches,
+    SampleOrder,
+    replace_batch_sampler,
+)
 
 CallHook = Callable[[int, int], tuple[Any, bool]]
 """Runs a loader hook as one of some ranks. Returns its loaders, and whether it has read that rank."""

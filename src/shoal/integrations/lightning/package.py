@@ -4,11 +4,11 @@ import sys
 from typing import TYPE_CHECKING
 
 from shoal._support import private_names
-from shoal.integrations import adapt
+from shoal.integrations.shared import packages
 
 _is_standalone = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
-if adapt.lightning_package is not None:
-    _is_standalone = adapt.lightning_package == "pytorch_lightning"
+if packages.lightning_package is not None:
+    _is_standalone = packages.lightning_package == "pytorch_lightning"
 PACKAGE = "pytorch_lightning" if _is_standalone else "lightning.pytorch"
 _names = private_names.STANDALONE_LIGHTNING if _is_standalone else private_names.LIGHTNING
 _names.check()

@@ -11,17 +11,17 @@ from typing import Any
 
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
-from shoal.integrations import base
-from shoal.integrations.adapt import format_restart_advice
 from shoal.integrations.lightning.package import PACKAGE, loggers
+from shoal.integrations.shared import refusals
+from shoal.integrations.shared.command import format_restart_advice
 
 _TIME_IN_NAME = re.compile(r"\d\d[-_:.]\d\d[-_:.]\d\d|\d{6}")
 
 
 def refuse(options: Mapping[str, tuple[object, str]]) -> None:
-    """Like ``base.refuse``. The user of ``--adapt`` may not own the script, so that omits the advice."""
+    """Like the shared one. The user of ``--adapt`` may not own the script, so that omits the advice."""
     if not worker_env.is_adapted:
-        return base.refuse(options)
+        return refusals.refuse(options)
     if used := [name for name, (is_used, _) in options.items() if is_used]:
         raise UsageError("\n".join(f"shoal does not support {name}." for name in used))
 

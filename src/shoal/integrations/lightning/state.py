@@ -17,8 +17,6 @@ from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.base import TrainerRun, patching
-from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.lightning.logs import count_rows, rewind_csv, use_directory
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
@@ -28,9 +26,12 @@ from shoal.integrations.lightning.package import (
     loggers,
 )
 from shoal.integrations.lightning.refusals import refuse
-from shoal.integrations.output_directory import identify_command, is_run_directory
-from shoal.integrations.rank_entries import SaveHooks
-from shoal.integrations.sample_order import SampleOrder
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.framework_files import FrameworkFiles
+from shoal.integrations.shared.output_directory import identify_command, is_run_directory
+from shoal.integrations.shared.rank_entries import SaveHooks
+from shoal.integrations.shared.run import TrainerRun
+from shoal.integrations.shared.sample_order import SampleOrder
 
 _log = logging.getLogger(__name__)
 

@@ -34,18 +34,6 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import list_fsdp_modules
 from shoal.fleet.step.batch_policy import Split, find_imposed_policy
-from shoal.integrations.adapt import RunCommand
-from shoal.integrations.base import (
-    TrainerRun,
-    close_unless_sharded,
-    count_start_workers,
-    holds_batch,
-    is_first_worker,
-    may_join_a_run,
-    patching,
-    read_start_rank,
-    taking_turns,
-)
 from shoal.integrations.lightning.logs import continue_csv
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
 from shoal.integrations.lightning.metrics import synchronizing
@@ -77,11 +65,26 @@ from shoal.integrations.lightning.sharding import (
 )
 from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
-from shoal.integrations.manual_updates import needs_closure
-from shoal.integrations.sample_order import FrameworkOrder, SampleOrder, acting_as_rank, can_split
-from shoal.integrations.sharding import create_mesh, shard_model, shard_optimizer
-from shoal.integrations.whole_state import accept_whole_weights, write_gathered
-from shoal.integrations.workers import Workers, from_bytes, to_bytes
+from shoal.integrations.sharding.model import create_mesh, shard_model, shard_optimizer
+from shoal.integrations.sharding.whole_state import accept_whole_weights, write_gathered
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.command import RunCommand
+from shoal.integrations.shared.manual_updates import needs_closure
+from shoal.integrations.shared.run import TrainerRun, close_unless_sharded, holds_batch
+from shoal.integrations.shared.sample_order import (
+    FrameworkOrder,
+    SampleOrder,
+    acting_as_rank,
+    can_split,
+)
+from shoal.integrations.shared.start import (
+    count_start_workers,
+    is_first_worker,
+    may_join_a_run,
+    read_start_rank,
+    taking_turns,
+)
+from shoal.integrations.shared.workers import Workers, from_bytes, to_bytes
 
 _log = logging.getLogger(__name__)
 

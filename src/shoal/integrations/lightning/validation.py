@@ -8,7 +8,6 @@ from typing import Any
 
 from shoal.distributed.control.metric_names import name_metric
 from shoal.fleet.evaluation.metrics import MetricMerger
-from shoal.integrations.base import TrainerRun, patching
 from shoal.integrations.lightning.metrics import (
     find_metrics,
     merge_logged,
@@ -16,8 +15,10 @@ from shoal.integrations.lightning.metrics import (
     synchronizing,
 )
 from shoal.integrations.lightning.package import PACKAGE, _EvaluationLoop
-from shoal.integrations.sharding import end_evaluation
-from shoal.integrations.workers import SharedPass
+from shoal.integrations.sharding.model import end_evaluation
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.run import TrainerRun
+from shoal.integrations.shared.workers import SharedPass
 
 # Hooks in which scripts read what they have kept from the validation batches.
 _CALLBACK_HOOKS = ("on_validation_batch_end", "on_validation_epoch_end")

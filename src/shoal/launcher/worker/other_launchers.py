@@ -16,7 +16,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from shoal.integrations.adapt import RunCommand
+from shoal.integrations.shared.command import RunCommand
 
 TORCHRUN = "torchrun"
 ACCELERATE = "accelerate launch"

@@ -149,7 +149,7 @@ class ScriptLink:
             present = int(reply["placeholders"][ACCUMULATION])
             after_import("transformers.trainer", lambda m: keep_length_groups(m, first, present))
         # An adapter has to keep its framework from creating a process group, before it is called.
-        after_import("shoal.integrations.base", lambda _module: self._become_elastic())
+        after_import("shoal.integrations.shared.start", lambda _module: self._become_elastic())
         arguments = [*arguments, *reply["arguments"]]
         return [fill_placeholders(argument, reply["placeholders"]) for argument in arguments]
 

@@ -6,7 +6,7 @@ import sys
 import traceback
 from typing import Any, NamedTuple
 
-from shoal.integrations.adapt import LIGHTNING_PACKAGES
+from shoal.integrations.shared.packages import LIGHTNING_PACKAGES
 
 TRAINER_MODULES = {
     "transformers.trainer": "transformers",

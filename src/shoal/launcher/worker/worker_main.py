@@ -28,7 +28,7 @@ from shoal._support.stand_ins import on_stand_ins
 from shoal._support.worker_env import worker_env
 from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
 from shoal.integrations import adapt
-from shoal.integrations.transformers_device import load_on_own_gpu, use_own_gpu
+from shoal.integrations.hugging_face.device import load_on_own_gpu, use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.late_imports import LateImports
 from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders

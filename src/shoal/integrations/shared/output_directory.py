@@ -18,7 +18,7 @@ from functools import cache
 from pathlib import Path
 
 from shoal._support.worker_env import worker_env
-from shoal.integrations.base import taking_turns
+from shoal.integrations.shared.start import taking_turns
 
 _MAX_CONFIGURATION_BYTES = 1 << 16
 # A script may create its directory before it imports its framework, and so this module.

@@ -1,23 +1,6 @@
-"""Elastic training for Hugging Face trainers: ``elastic(trainer)``, or ``ShoalTrainer``."""
+"""``ShoalTrainer``: a Hugging Face ``Trainer`` whose loop takes its steps from the fleet."""
 
-# ruff: noqa: E402
 from __future__ import annotations
-
-from shoal._support import private_names
-from shoal._support.worker_env import worker_env
-from shoal.integrations.base import (
-    TrainerRun,
-    check_unwrapped,
-    close_unless_sharded,
-    join_modules,
-    may_join_a_run,
-    patching,
-    refuse,
-    require_extra,
-)
-
-require_extra("transformers", "transformers", "accelerate")
-private_names.TRANSFORMERS.check()
 
 import copy
 import logging
@@ -46,31 +29,41 @@ from transformers.trainer_utils import (
     get_last_checkpoint,
 )
 
+from shoal._support import private_names
 from shoal._support.patches import Patch
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
-from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
-from shoal.integrations.mapped_weights import align_mapped_weights
-from shoal.integrations.sharding import LayerClasses, end_evaluation, shard_model, shard_optimizer
-from shoal.integrations.transformers_arguments import (
+from shoal.integrations.hugging_face.collectives import FleetAccelerator, redirect_functions
+from shoal.integrations.hugging_face.device import use_own_gpu
+from shoal.integrations.hugging_face.mapped_weights import align_mapped_weights
+from shoal.integrations.hugging_face.training_arguments import (
     check_arguments,
     claim_arguments,
     refuse_options,
     watch_arguments,
 )
-from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bucket
-from shoal.integrations.transformers_device import use_own_gpu
-from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
-from shoal.integrations.transformers_loss import LoggedLoss
-from shoal.integrations.transformers_order import TrainerOrder
-from shoal.integrations.transformers_state import AddedAttributes, TransformersState
-from shoal.integrations.unsharding import unshard
-from shoal.integrations.whole_state import accept_whole_weights, write_unsharded
-from shoal.integrations.workers import SharedPass
-
-__all__ = ["ShoalTrainer", "elastic"]
+from shoal.integrations.sharding.model import (
+    LayerClasses,
+    end_evaluation,
+    shard_model,
+    shard_optimizer,
+)
+from shoal.integrations.sharding.unsharding import unshard
+from shoal.integrations.sharding.whole_state import accept_whole_weights, write_unsharded
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.models import check_unwrapped, join_modules
+from shoal.integrations.shared.refusals import refuse
+from shoal.integrations.shared.run import TrainerRun, close_unless_sharded
+from shoal.integrations.shared.start import may_join_a_run
+from shoal.integrations.shared.workers import SharedPass
+from shoal.integrations.transformers.checkpoints import BestCheckpoint, limit_bucket
+from shoal.integrations.transformers.evaluation import can_split, evaluate_shares
+from shoal.integrations.transformers.loss import LoggedLoss
+from shoal.integrations.transformers.order import TrainerOrder
+from shoal.integrations.transformers.state import AddedAttributes, TransformersState
 
 _log = logging.getLogger(__name__)
 # A worker has done so, unless the script trains in a subprocess. Unlike `is_launched`, this test has the

@@ -28,8 +28,8 @@ def watch_accelerate(module: Any) -> None:
     import torch.distributed as dist
 
     from shoal.fleet.default_group import init_process_group
-    from shoal.integrations.accelerate_collectives import redirect_functions
-    from shoal.integrations.accelerate_state import report_ranks
+    from shoal.integrations.hugging_face.collectives import redirect_functions
+    from shoal.integrations.hugging_face.partial_state import report_ranks
 
     initialize = module.PartialState.__init__
 
@@ -48,17 +48,17 @@ def watch_accelerate(module: Any) -> None:
 
 def watch_arguments(module: Any) -> None:
     """Patch ``transformers.training_args``."""
-    from shoal.integrations import transformers_arguments
+    from shoal.integrations.hugging_face import training_arguments
 
     finish = module.TrainingArguments.__post_init__
 
     @wraps(finish)
     def check_and_finish(args: Any) -> None:
-        transformers_arguments.check_backends(args)
+        training_arguments.check_backends(args)
         finish(args)
 
     _CONSTRUCTORS.set(module.TrainingArguments, "__post_init__", check_and_finish)
-    transformers_arguments.watch_arguments()
+    training_arguments.watch_arguments()
 
 
 def watch_trainers(module: Any) -> None:

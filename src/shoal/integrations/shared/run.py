@@ -14,31 +14,23 @@ from __future__ import annotations
 import copy
 import logging
 import math
-import os
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from fractions import Fraction
-from functools import cache, partial
-from importlib.util import find_spec
 from typing import Any, Protocol
 
 import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import DataLoader
 
-from shoal._support.classes import is_instance
-from shoal._support.patches import Patch
-from shoal._support.tensors import states_equal
 from shoal._support.torch_internals import inner_schedulers_of
 from shoal._support.worker_env import worker_env
 from shoal.data.loaders import parse_loader
 from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun, parse_sync
-from shoal.distributed.control.setup_client import holding_turn, read_start_position
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.adapter_interface import AdapterInterface
@@ -50,7 +42,6 @@ from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
-from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.batch_policy import (
     Constant,
     Growing,
@@ -60,110 +51,27 @@ from shoal.fleet.step.batch_policy import (
 )
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.training_step import TrainingStep
-from shoal.integrations.framework_files import FrameworkFiles
-from shoal.integrations.manual_updates import ManualUpdates
-from shoal.integrations.rank_entries import Framework, RankEntries
-from shoal.integrations.sample_order import FrameworkOrder, SampleOrder, can_split, undo_batching
-from shoal.integrations.workers import Workers
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.framework_files import FrameworkFiles
+from shoal.integrations.shared.loaders import count_batches, fit_batch_size, read_batch_size
+from shoal.integrations.shared.manual_updates import ManualUpdates
+from shoal.integrations.shared.models import check_unwrapped
+from shoal.integrations.shared.rank_entries import Framework, RankEntries
+from shoal.integrations.shared.refusals import refuse
+from shoal.integrations.shared.sample_order import (
+    FrameworkOrder,
+    SampleOrder,
+    can_split,
+    undo_batching,
+)
+from shoal.integrations.shared.start import count_start_workers, may_join_a_run, read_start_rank
+from shoal.integrations.shared.workers import Workers
 from shoal.sync import AllReduce
 
 _log = logging.getLogger(__name__)
 
 _PART_NAME = "trainer"
 _MAX_PLANNED_WORKERS = 1024
-
-_ATTRIBUTES = Patch(
-    "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics",
-    active="During one call of an adapter, at most until training ends",
-    purpose="The framework's own code then runs with the fleet's backward pass, ranks and gathers.",
-)
-_BATCH_SIZE = Patch(
-    "The `batch_size` of an adapter's training loader",
-    active="In a study's trial, and with `--advice`",
-    purpose="The batch size has to divide the global batch that the launcher imposes.",
-)
-
-
-def require_extra(extra: str, *packages: str) -> None:
-    for package in packages:
-        if find_spec(package) is None:
-            raise ModuleNotFoundError(
-                f"shoal.integrations.{extra} needs {package}. Run: pip install 'shoal[{extra}]'",
-                name=package,
-            )
-
-
-def is_first_worker() -> bool:
-    """Whether this worker started the run as rank 0. Its replacement finds its files in use."""
-    return worker_env.name in ("", "w0")
-
-
-def may_join_a_run() -> bool:
-    """Whether the run may be under way, so that it does not need the checkpoint that it began from."""
-    return worker_env.is_launched and (not is_first_worker() or worker_env.is_resume)
-
-
-def refuse(options: Mapping[str, tuple[object, str]]) -> None:
-    """Raise one error that names every option in use, given ``{name: (is_used, advice)}``."""
-    if used := [(name, advice) for name, (is_used, advice) in options.items() if is_used]:
-        raise UsageError("\n".join(f"shoal does not support {n}. {advice}" for n, advice in used))
-
-
-@contextmanager
-def patching(obj: object, **attributes: object) -> Iterator[None]:
-    """Set instance attributes for the duration of the block."""
-    before = {name: vars(obj)[name] for name in attributes if name in vars(obj)}
-
-    def restore() -> None:
-        for name in attributes:
-            del vars(obj)[name]
-        vars(obj).update(before)
-
-    vars(obj).update(attributes)
-    undo = _ATTRIBUTES.track(restore)
-    try:
-        yield
-    finally:
-        undo()
-
-
-def count_start_workers() -> int:
-    """Return the number of workers that the launcher started with. Groups plan for one."""
-    return _read_position(os.getpid())[1] if worker_env.is_launched else 1
-
-
-def read_start_rank() -> int:
-    """Return the rank that this worker has before it joins. A replacement gets its predecessor's.
-
-    An additional worker never has 0, even if the run started with one worker.
-    """
-    return _read_position(os.getpid())[0] if worker_env.is_launched else 0
-
-
-@cache
-def _read_position(pid: int) -> tuple[int, int]:
-    return (int(not is_first_worker()), 1) if worker_env.has_groups else read_start_position()
-
-
-def taking_turns() -> AbstractContextManager[Any]:
-    """Run a block on one worker at a time. Any of them may be the first on its machine."""
-    return holding_turn() if worker_env.is_launched else nullcontext()
-
-
-@contextmanager
-def keeping_weights(model: nn.Module) -> Iterator[None]:
-    """Undo what a load hook does to the fleet's model. Its files may have another precision."""
-    weights = copy_to_host(model.state_dict())
-    yield
-    if not states_equal(weights, model.state_dict()):
-        load_model_state(model, weights)
-
-
-def count_batches(loader: Any) -> float:
-    """Return the loader's length, or infinity if it has none."""
-    with suppress(TypeError, NotImplementedError):
-        return len(loader)
-    return math.inf
 
 
 @dataclass
@@ -254,7 +162,7 @@ class TrainerRun:
         self.framework_trainer: Any = None
         self._policy = find_imposed_policy(self.overrides) or self._policy
         is_loader = isinstance(loader, DataLoader)
-        self._given_local_batch = _read_batch_size(loader) * accumulation if is_loader else 1
+        self._given_local_batch = read_batch_size(loader) * accumulation if is_loader else 1
         self._fit_loader(loader)
         refuse(
             {
@@ -281,7 +189,7 @@ class TrainerRun:
         self.planned_workers = count_start_workers()
         self.is_held = holds_batch(options)
         self.order = self._choose_order(framework_order)
-        self.batch_size = _read_batch_size(loader)
+        self.batch_size = read_batch_size(loader)
         self._local_batch = self.batch_size * accumulation
         self._arrange(loader, framework_order)
         if self.is_held and not self.is_split:
@@ -359,9 +267,9 @@ class TrainerRun:
 
     def _fit_loader(self, loader: DataLoader[Any]) -> None:
         if isinstance(self._policy, Growing):
-            _fit_batch_size(loader, self._policy.batches[0])
+            fit_batch_size(loader, self._policy.batches[0])
         elif self.overrides.global_batch is not None:
-            _fit_batch_size(loader, self.overrides.global_batch)
+            fit_batch_size(loader, self.overrides.global_batch)
 
     @property
     def growth(self) -> BatchGrowth | None:
@@ -1005,43 +913,3 @@ def close_unless_sharded(fleet: Fleet) -> None:
     """
     if sys.exception() is not None or not worker_env.is_sharded_run:
         fleet.close()
-
-
-def check_unwrapped(model: nn.Module) -> None:
-    """Refuse a model that another library already distributes."""
-    for module in model.modules():
-        is_fsdp1 = is_instance(module, "torch.distributed.fsdp", "FullyShardedDataParallel")
-        if isinstance(module, DistributedDataParallel) or is_fsdp1:
-            raise UsageError(
-                f"shoal does not support a model in {type(module).__name__}, because it averages the "
-                "gradients itself. Pass the plain model. To shard it, use `shoal run --replica-size K`."
-            )
-
-
-def join_modules(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> nn.Module:
-    """Return one module with everything that is trained, including the parameters of a loss."""
-    known = {parameter for model in models for parameter in model.parameters()}
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    others = [p for group in groups for p in group["params"] if p not in known]
-    if len(models) == 1 and not others:
-        return models[0]
-    return nn.ModuleList([*models, nn.ParameterList(others)])
-
-
-def _fit_batch_size(loader: Any, global_batch: int) -> None:
-    """Lower a loader's batch size to a divisor of the global batch that the launcher imposes."""
-    if type(sampler := getattr(loader, "batch_sampler", None)) is BatchSampler:
-        size = next(n for n in range(sampler.batch_size, 0, -1) if global_batch % n == 0)
-        _BATCH_SIZE.set(sampler, "batch_size", size)
-        if loader.batch_size is not None:  # DataLoader refuses an assignment.
-            _BATCH_SIZE.track(partial(vars(loader).update, batch_size=loader.batch_size))
-            vars(loader)["batch_size"] = size
-
-
-def _read_batch_size(loader: DataLoader[Any]) -> int:
-    """Return the usual size of a batch, which is 1 where each item is a batch."""
-    if loader.batch_sampler is None:
-        return 1
-    if size := getattr(loader.batch_sampler, "batch_size", None):
-        return size
-    return max(1, math.ceil(count_batches(loader.dataset) / max(1, count_batches(loader))))

@@ -8,7 +8,7 @@ from torch import Tensor
 from transformers import Trainer
 
 from shoal.fleet.training_step import TrainingStep
-from shoal.integrations.workers import Workers
+from shoal.integrations.shared.workers import Workers
 
 
 class LoggedLoss:

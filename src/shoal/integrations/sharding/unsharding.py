@@ -23,23 +23,23 @@ from shoal.fleet.sequence import FinishedWorld
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.sharding.model import reshard_models
 from shoal.fleet.state.weights import unwrap_compiled
-from shoal.integrations.base import TrainerRun
-from shoal.integrations.mixed_tensors import MIXED_TENSORS, allow_mixed_tensors
-from shoal.integrations.shard_saves import DURING_TRAINING, has_shards, shard_saves
-from shoal.integrations.sharding import (
+from shoal.integrations.sharding.mixed_tensors import MIXED_TENSORS, allow_mixed_tensors
+from shoal.integrations.sharding.model import (
     mark_replaced,
     revive_original,
     shard_optimizer,
     sharded_by_adapter,
 )
-from shoal.integrations.whole_state import forget_hook, select_part
+from shoal.integrations.sharding.shard_saves import DURING_TRAINING, has_shards, shard_saves
+from shoal.integrations.sharding.whole_state import forget_hook, select_part
+from shoal.integrations.shared.run import TrainerRun
 
 # The rest is left for an evaluation, a merge, or the copy that a save makes.
 _MEMORY_SHARE = 0.5
 _HOOK_MODULES = (
-    "shoal.integrations.sharding",
+    "shoal.integrations.sharding.model",
     "shoal.integrations.lightning.sharding",
-    "shoal.integrations.whole_state",
+    "shoal.integrations.sharding.whole_state",
 )
 
 

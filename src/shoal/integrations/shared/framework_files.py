@@ -25,7 +25,7 @@ from shoal.distributed.control.checkpoint_store import list_checkpoints
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.session import Lifecycle, WorkerSession
-from shoal.integrations.save_journal import (
+from shoal.integrations.shared.save_journal import (
     Moment,
     Row,
     SaveJournal,

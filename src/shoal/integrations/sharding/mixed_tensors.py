@@ -21,7 +21,7 @@ from shoal._support.patches import Patch
 from shoal._support.torch_internals import create_mesh
 from shoal._support.trees import map_tensors, walk
 from shoal.fleet.default_group.sum_warnings import whole_reads
-from shoal.integrations.whole_state import match_layout
+from shoal.integrations.sharding.whole_state import match_layout
 
 MIXED_TENSORS = Patch(
     "`data`, `full_tensor`, `to_local`, `redistribute`, `placements` and `device_mesh` of `torch.Tensor`, and "

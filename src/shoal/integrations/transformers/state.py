@@ -27,13 +27,14 @@ from shoal._support.worker_env import worker_env
 from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.base import keeping_weights, patching
-from shoal.integrations.output_directory import (
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.models import keeping_weights
+from shoal.integrations.shared.output_directory import (
     identify_command,
     is_run_directory,
     link_to_run_directory,
 )
-from shoal.integrations.rank_entries import SaveHooks
+from shoal.integrations.shared.rank_entries import SaveHooks
 
 _log = logging.getLogger(__name__)
 

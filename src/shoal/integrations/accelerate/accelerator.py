@@ -1,27 +1,6 @@
-"""Elastic training for Accelerate scripts: a drop-in ``Accelerator``."""
+"""The ``Accelerator`` whose training loader takes its steps from the fleet."""
 
-# ruff: noqa: E402
 from __future__ import annotations
-
-from shoal._support.worker_env import worker_env
-from shoal.fleet.adapter_interface import AdapterInterface
-from shoal.fleet.state.parts import Stateful
-from shoal.integrations.accelerate_schedules import convert_lambdas, is_ambiguous
-from shoal.integrations.base import (
-    TrainerRun,
-    close_unless_sharded,
-    count_start_workers,
-    is_first_worker,
-    join_modules,
-    keeping_weights,
-    may_join_a_run,
-    patching,
-    refuse,
-    require_extra,
-)
-from shoal.integrations.rank_entries import SaveHooks
-
-require_extra("accelerate", "accelerate")
 
 import json
 import logging
@@ -51,36 +30,45 @@ from shoal._support import private_names
 from shoal._support.dtensors import is_sharded
 from shoal._support.patches import Patch
 from shoal._support.trees import walk
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
+from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.state.packing import PackedState, capture_files, extracted, read_files
+from shoal.fleet.state.parts import Stateful
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
-from shoal.integrations.accelerate_evaluation import EvaluationRounds
-from shoal.integrations.accelerate_state import report_ranks
-from shoal.integrations.manual_updates import ManualUpdates, needs_closure
-from shoal.integrations.mapped_weights import align_mapped_weights
-from shoal.integrations.sharding import (
+from shoal.integrations.accelerate.evaluation import EvaluationRounds
+from shoal.integrations.accelerate.schedules import convert_lambdas, is_ambiguous
+from shoal.integrations.hugging_face.collectives import FleetAccelerator, redirect_functions
+from shoal.integrations.hugging_face.mapped_weights import align_mapped_weights
+from shoal.integrations.hugging_face.partial_state import report_ranks
+from shoal.integrations.sharding.model import (
     end_evaluation,
     shard_model,
     shard_optimizer,
     sharded_by_adapter,
 )
-from shoal.integrations.unsharding import unshard
-from shoal.integrations.whole_state import (
+from shoal.integrations.sharding.unsharding import unshard
+from shoal.integrations.sharding.whole_state import (
     needs_gather,
     showing_ties,
     write_gathered,
     write_unsharded,
 )
-from shoal.integrations.workers import Workers
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.manual_updates import ManualUpdates, needs_closure
+from shoal.integrations.shared.models import join_modules, keeping_weights
+from shoal.integrations.shared.rank_entries import SaveHooks
+from shoal.integrations.shared.refusals import refuse
+from shoal.integrations.shared.run import TrainerRun, close_unless_sharded
+from shoal.integrations.shared.start import count_start_workers, is_first_worker, may_join_a_run
+from shoal.integrations.shared.workers import Workers
 
 _log = logging.getLogger(__name__)
 
-__all__ = ["Accelerator"]
 
 private_names.ACCELERATE.check()
 # A script may use its ranks and accelerate.utils before it creates its Accelerator.

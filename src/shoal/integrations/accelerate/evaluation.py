@@ -12,7 +12,7 @@ from torch.utils.data import SequentialSampler
 
 from shoal.errors import ShoalError
 from shoal.fleet.fleet import Fleet
-from shoal.integrations.workers import Workers, has_indexed_batches, select_batches
+from shoal.integrations.shared.workers import Workers, has_indexed_batches, select_batches
 
 
 class EvaluationRounds:

@@ -18,7 +18,7 @@ from shoal.fleet.optim.combined import NoUpdate
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.other_modules import average_gradients, list_gradients, load_gradients
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.workers import Workers
+from shoal.integrations.shared.workers import Workers
 
 
 def needs_closure(optimizer: Optimizer) -> bool:

@@ -12,8 +12,8 @@ from transformers.trainer_pt_utils import find_batch_size, nested_concat
 from transformers.trainer_utils import EvalLoopOutput, EvalPrediction, denumpify_detensorize
 
 from shoal._support.torch_internals import tree_map_only
-from shoal.integrations.base import patching
-from shoal.integrations.workers import SharedPass
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.workers import SharedPass
 
 # These packages keep nothing from one evaluation batch to the next, except TRL's `_metrics`.
 _KNOWN_PACKAGES = ("transformers.", "trl.", "shoal.")

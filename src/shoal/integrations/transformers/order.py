@@ -14,8 +14,9 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSa
 
 from shoal._support.worker_env import worker_env
 from shoal.data.fingerprint import fingerprint_dataset
-from shoal.integrations.base import patching, refuse
-from shoal.integrations.sample_order import (
+from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.refusals import refuse
+from shoal.integrations.shared.sample_order import (
     AsRank,
     RankBatches,
     SampleOrder,

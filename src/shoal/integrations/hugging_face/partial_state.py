@@ -18,7 +18,7 @@ from accelerate.state import AcceleratorState, PartialState
 from shoal._support.patches import Patch, list_active
 from shoal._support.worker_env import worker_env
 from shoal.fleet import default_group
-from shoal.integrations.accelerate_collectives import find_collectives
+from shoal.integrations.hugging_face.collectives import find_collectives
 
 _RANKS = Patch(
     "The ranks, size and barriers of `accelerate.PartialState`",

@@ -20,9 +20,10 @@ from transformers.training_args import ParallelMode, TrainingArguments
 from shoal._support.patches import Patch, list_active
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
-from shoal.integrations.accelerate_state import report_ranks
-from shoal.integrations.adapt import format_restart_advice
-from shoal.integrations.base import count_start_workers, read_start_rank, refuse
+from shoal.integrations.hugging_face.partial_state import report_ranks
+from shoal.integrations.shared.command import format_restart_advice
+from shoal.integrations.shared.refusals import refuse
+from shoal.integrations.shared.start import count_start_workers, read_start_rank
 
 _CLASS = Patch(
     "`__post_init__`, `parallel_mode` and `main_process_first` of `TrainingArguments`, and their "

@@ -1,33 +1,22 @@
-"""``--adapt``: apply an adapter to the trainers of a script that does not ask for one.
-
-This module imports no framework. It waits for the script's own imports, so a fork server still runs them.
-"""
+"""The user's ``shoal run`` command, and the other commands that an error suggests in its place."""
 
 from __future__ import annotations
 
-import importlib
 import json
 import shlex
 import sys
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain
-from types import ModuleType
 
-from shoal._support.import_watch import after_import
 from shoal._support.worker_env import ADAPT_VARIABLE, COMMAND_VARIABLE, worker_env
 
-LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 # Restart mode refuses these, and cannot resume an adapter's run.
 _NOT_FOR_RESTARTS = frozenset(
     {"--adapt", "--resume", "--replica-size", "--groups", "--group-by", "--rebalance"}
     | {"--global-batch", "--batch-growth", "--batch-policy", "--scaling", "--lr-factor"}
     | {"--max-steps", "--schedule", "--advice", "--sync"}
 )
-
-_framework: str | None = None
-lightning_package: str | None = None
-"""The one of ``LIGHTNING_PACKAGES`` that the script's first ``Trainer`` is from."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,24 +71,3 @@ def format_restart_advice(resume_args: str, resume_from: str) -> str:
     return (
         f"Use restart mode, which restarts all workers from the script's checkpoint:\n  {command}"
     )
-
-
-def watch_imports() -> None:
-    """Under ``--adapt``, have the adapter watch for trainers once the script imports their framework."""
-    global _framework
-    if _framework is not None:
-        return
-    _framework = worker_env.adapted_framework
-    if _framework == "transformers":
-        # By name, because the launcher imports this module, and the adapters import torch and this module.
-        transformers_adapt = importlib.import_module("shoal.integrations.transformers_adapt")
-        after_import("accelerate.state", transformers_adapt.watch_accelerate)
-        after_import("transformers.training_args", transformers_adapt.watch_arguments)
-        after_import("transformers.trainer", transformers_adapt.watch_trainers)
-    elif _framework == "lightning":
-        for package in LIGHTNING_PACKAGES:
-            after_import(package, _watch_lightning)
-
-
-def _watch_lightning(package: ModuleType) -> None:
-    importlib.import_module("shoal.integrations.lightning_adapt").watch_trainers(package)

@@ -12,7 +12,7 @@ from typing import Any
 
 from shoal._support.patches import Patch
 from shoal.errors import UsageError
-from shoal.integrations import adapt
+from shoal.integrations.shared import packages
 
 _TRAINER = Patch(
     "`__init__` and `num_devices` of Lightning's `Trainer`",
@@ -51,7 +51,7 @@ def watch_trainers(package: Any) -> None:
 
 
 def _choose_package(name: str) -> None:
-    adapt.lightning_package = adapt.lightning_package or name
+    packages.lightning_package = packages.lightning_package or name
     from shoal.integrations.lightning.package import PACKAGE
 
     if name != PACKAGE:

@@ -23,9 +23,9 @@ from shoal.fleet.default_group.torch_patches import broadcast_module
 from shoal.fleet.fleet import close_fleets_of
 from shoal.fleet.sharding.model import reshard_models
 from shoal.fleet.state.weights import unwrap_compiled
-from shoal.integrations.mixed_tensors import MIXED_TENSORS
-from shoal.integrations.shard_saves import shard_saves
-from shoal.integrations.whole_state import accept_whole_state, accept_whole_weights
+from shoal.integrations.sharding.mixed_tensors import MIXED_TENSORS
+from shoal.integrations.sharding.shard_saves import shard_saves
+from shoal.integrations.sharding.whole_state import accept_whole_state, accept_whole_weights
 
 _REPLACED = Patch(
     "The class of each parameter that an adapter has replaced with a sharded one",

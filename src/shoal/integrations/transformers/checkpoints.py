@@ -28,7 +28,7 @@ from shoal._support.bucket import BucketError
 from shoal._support.fs import atomic_path
 from shoal.errors import ResumableStop, UsageError
 from shoal.fleet.checkpoint import bucket_files
-from shoal.integrations.workers import Workers
+from shoal.integrations.shared.workers import Workers
 
 _log = logging.getLogger(__name__)
 
