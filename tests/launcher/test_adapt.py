@@ -406,22 +406,27 @@ def test_the_running_trainer_is_found(frameworks):
 
 @pytest.mark.slow
 def test_only_a_trainer_that_the_option_accepts_is_adaptable():
-    from lightning.pytorch import strategies
+    from lightning.pytorch import callbacks, strategies
     from transformers import Trainer, TrainingArguments
 
+    plain = {"callbacks": [], "val_check_interval": 1.0}
     for strategy, is_adaptable in [
         (strategies.DDPStrategy(), True),
         (strategies.DDPStrategy(ddp_comm_hook=print), False),
         (strategies.DDPStrategy(model_averaging_period=2), False),
         (strategies.FSDPStrategy(), False),
     ]:
-        running = RunningTrainer("lightning", SimpleNamespace(strategy=strategy))
+        running = RunningTrainer("lightning", SimpleNamespace(strategy=strategy, **plain))
         assert running.is_adaptable == is_adaptable
 
-    for attribute in (None, "is_deepspeed_enabled", "is_fsdp_enabled", "_buffered_inputs"):
+    pruned = plain | {"callbacks": [callbacks.ModelPruning("l1_unstructured")]}
+    trainer = SimpleNamespace(strategy=strategies.DDPStrategy(), **pruned)
+    assert not RunningTrainer("lightning", trainer).is_adaptable
+
+    for attribute in (None, "deepspeed", "fsdp", "save_on_each_node", "_buffered_inputs"):
         trainer = Trainer(nn.Linear(1, 1), TrainingArguments("out", use_cpu=True))
         if attribute:
-            setattr(trainer, attribute, True)
+            setattr(trainer if attribute == "_buffered_inputs" else trainer.args, attribute, True)
         assert RunningTrainer("transformers", trainer).is_adaptable == (attribute is None)
 
 

@@ -13,18 +13,13 @@ from typing import Any
 from shoal._support.patches import Patch
 from shoal.errors import UsageError
 from shoal.integrations.shared import packages
+from shoal.integrations.shared.refusals import name_unsupported_strategy
 
 _TRAINER = Patch(
     "`__init__` and `num_devices` of Lightning's `Trainer`",
     active="Under `--adapt lightning`",
     purpose="Replaces DDP with a `ShoalStrategy`, and counts the workers as its devices.",
 )
-# DDP's settings that change the gradients, by the attribute of DDPStrategy that holds each.
-_DDP_HOOKS = {
-    "_ddp_comm_hook": "ddp_comm_hook",
-    "_ddp_comm_wrapper": "ddp_comm_wrapper",
-    "_model_averaging_period": "model_averaging_period",
-}
 
 
 def watch_trainers(package: Any) -> None:
@@ -37,7 +32,7 @@ def watch_trainers(package: Any) -> None:
         from shoal.integrations.lightning.refusals import add_restart_advice
 
         given = options.get("strategy", os.environ.get("PL_TRAINER_STRATEGY", "auto"))
-        if not (unsupported := _name_unsupported(package, given)):
+        if not (unsupported := _name_unsupported(given)):
             return create(trainer, *args, **_replace_options(package, given, options))
         # The advice needs the Trainer's directories. The strategy's library may not be usable here.
         kept = {k: options[k] for k in ("callbacks", "logger", "default_root_dir") if k in options}
@@ -66,20 +61,10 @@ def _count_devices(trainer: Any) -> int:
     return max(1, trainer.world_size // trainer.num_nodes)
 
 
-def _name_unsupported(package: Any, strategy: Any) -> str:
+def _name_unsupported(strategy: Any) -> str:
     from shoal.integrations.lightning import ShoalStrategy
 
-    if isinstance(strategy, str):
-        is_known = strategy.lower() == "auto" or strategy.lower().startswith("ddp")
-        return "" if is_known else f"strategy={strategy!r}"
-    if isinstance(strategy, ShoalStrategy):
-        return ""
-    if type(strategy) is not package.strategies.DDPStrategy:
-        return type(strategy).__name__
-    names = [name for attribute, name in _DDP_HOOKS.items() if getattr(strategy, attribute)]
-    if strategy._ddp_kwargs.get("mixed_precision"):
-        names.append("mixed_precision")
-    return f"DDPStrategy's {' and '.join(names)}" if names else ""
+    return "" if isinstance(strategy, ShoalStrategy) else name_unsupported_strategy(strategy)
 
 
 def _replace_options(package: Any, given: Any, options: dict[str, Any]) -> dict[str, Any]:

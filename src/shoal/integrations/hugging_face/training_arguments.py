@@ -9,7 +9,6 @@ import copy
 import logging
 import os
 import sys
-from collections.abc import Mapping
 from functools import wraps
 from typing import Any
 
@@ -21,8 +20,8 @@ from shoal._support.patches import Patch, list_active
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.integrations.hugging_face.partial_state import report_ranks
+from shoal.integrations.shared import refusals
 from shoal.integrations.shared.command import format_restart_advice
-from shoal.integrations.shared.refusals import refuse
 from shoal.integrations.shared.start import count_start_workers, read_start_rank
 
 _CLASS = Patch(
@@ -103,10 +102,10 @@ def claim_arguments(args: TrainingArguments) -> None:
     _STATE.set(args, "distributed_state", state)
 
 
-def refuse_options(args: TrainingArguments, options: Mapping[str, tuple[object, str]]) -> None:
+def refuse_options(args: TrainingArguments, options: refusals.Refusals) -> None:
     """Like ``refuse``. Under ``--adapt`` the error ends with the run's command in restart mode."""
     try:
-        refuse(options)
+        refusals.refuse(options)
     except UsageError as error:
         if not worker_env.is_adapted:
             raise
@@ -125,48 +124,16 @@ def _choose_resume_arguments() -> str:
 
 def check_backends(args: TrainingArguments) -> None:
     """Refuse the libraries that would distribute the model. It works before ``__post_init__``."""
-
-    def is_set(variable: str) -> bool:
-        return os.environ.get(variable, "").lower() == "true"
-
-    refuse_options(
-        args,
-        {
-            "deepspeed": (args.deepspeed or is_set("ACCELERATE_USE_DEEPSPEED"), "Remove it."),
-            "fsdp": (
-                args.fsdp or is_set("ACCELERATE_USE_FSDP"),
-                "Remove it, and shard with `shoal run --replica-size K`.",
-            ),
-        },
-    )
+    refuse_options(args, refusals.check_backends(args))
 
 
 def check_arguments(args: TrainingArguments) -> None:
     """Raise one error that names the unsupported options."""
     check_backends(args)
-    unsupported = (
-        "auto_find_batch_size",
-        "enable_jit_checkpoint",
-        "parallelism_config",
-        "save_on_each_node",
-    )
-    optim = str(getattr(args.optim, "value", args.optim))
     refuse_options(
         args,
         {
-            **{name: (getattr(args, name), "Remove it.") for name in unsupported},
-            f"optim={optim!r}": (
-                optim.endswith(("lomo", "layerwise")),
-                "Choose one that does not update during backward.",
-            ),
-            "train_sampling_strategy='batch_rebalance'": (
-                args.train_sampling_strategy == "batch_rebalance",
-                "Use 'random'.",
-            ),
-            "split_batches": (
-                worker_env.is_adapted and getattr(args.accelerator_config, "split_batches", False),
-                "Remove it, and divide the batch size by the number of workers.",
-            ),
+            **refusals.check_training_arguments(args, is_adapted=worker_env.is_adapted),
             "DataParallel, torchrun or accelerate launch": (
                 args.n_gpu > 1
                 or (args.parallel_mode is ParallelMode.DISTRIBUTED and not worker_env.is_launched),

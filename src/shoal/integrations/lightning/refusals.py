@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +17,11 @@ from shoal.integrations.shared.command import format_restart_advice
 _TIME_IN_NAME = re.compile(r"\d\d[-_:.]\d\d[-_:.]\d\d|\d{6}")
 
 
-def refuse(options: Mapping[str, tuple[object, str]]) -> None:
+def refuse(options: refusals.Refusals) -> None:
     """Like the shared one. The user of ``--adapt`` may not own the script, so that omits the advice."""
     if not worker_env.is_adapted:
         return refusals.refuse(options)
-    if used := [name for name, (is_used, _) in options.items() if is_used]:
+    if used := refusals.list_used(options):
         raise UsageError("\n".join(f"shoal does not support {name}." for name in used))
 
 

@@ -70,6 +70,7 @@ from shoal.integrations.sharding.whole_state import accept_whole_weights, write_
 from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.command import RunCommand
 from shoal.integrations.shared.manual_updates import needs_closure
+from shoal.integrations.shared.refusals import check_lightning_trainer
 from shoal.integrations.shared.run import TrainerRun, close_unless_sharded, holds_batch
 from shoal.integrations.shared.sample_order import (
     FrameworkOrder,
@@ -98,13 +99,6 @@ _SCALER = Patch(
     active="From `fit()` with a `ShoalStrategy` and fp16 on",
     purpose="The fleet scales the loss, so that all workers skip the same steps.",
 )
-_UNSUPPORTED_CALLBACKS = {
-    callbacks.BatchSizeFinder: "Tune in a script of its own, without shoal.",
-    callbacks.LearningRateFinder: "Tune in a script of its own, without shoal.",
-    callbacks.GradientAccumulationScheduler: "Set accumulate_grad_batches.",
-    callbacks.ModelPruning: "Prune after training.",
-    callbacks.StochasticWeightAveraging: "Use WeightAveraging.",
-}
 _REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "sum": lambda rows: rows.sum(0),
     "mean": lambda rows: rows.sum(0) / len(rows),
@@ -967,13 +961,6 @@ def _check_options(trainer: Any) -> None:
                 trainer.strategy.parallel_devices[1:] and not worker_env.is_launched,
                 "Pass devices=1, or start the script with `shoal run --workers N`.",
             ),
-            "a duration as val_check_interval": (
-                not hasattr(trainer, "val_check_interval"),
-                "Pass a number of batches.",
-            ),
-            **{
-                kind.__name__: (any(isinstance(c, kind) for c in trainer.callbacks), advice)
-                for kind, advice in _UNSUPPORTED_CALLBACKS.items()
-            },
+            **check_lightning_trainer(trainer),
         }
     )

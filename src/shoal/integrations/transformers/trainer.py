@@ -55,7 +55,7 @@ from shoal.integrations.sharding.unsharding import unshard
 from shoal.integrations.sharding.whole_state import accept_whole_weights, write_unsharded
 from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.models import check_unwrapped, join_modules
-from shoal.integrations.shared.refusals import refuse
+from shoal.integrations.shared.refusals import check_trainer_loop, refuse
 from shoal.integrations.shared.run import TrainerRun, close_unless_sharded
 from shoal.integrations.shared.start import may_join_a_run
 from shoal.integrations.shared.workers import SharedPass
@@ -832,17 +832,4 @@ def _check_trl() -> None:
 
 
 def _check_loop(trainer: Any) -> None:
-    name = type(trainer).__name__
-    refuse_options(
-        trainer.args,
-        {
-            f"{name}, which regroups its batches and reuses them over several steps": (
-                hasattr(trainer, "_buffered_inputs"),
-                "It runs without the adapter.",
-            ),
-            f"{name}, which has its own _run_epoch()": (
-                type(trainer)._run_epoch is not Trainer._run_epoch,
-                "A change in training_step() or a callback would work.",
-            ),
-        },
-    )
+    refuse_options(trainer.args, check_trainer_loop(trainer))
