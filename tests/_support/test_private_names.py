@@ -263,8 +263,8 @@ USES = {
     private_names.STATEFUL_LOADER: load_loader,
     private_names.METRICS: merge_metric,
     private_names.LIGHTNING: import_adapter("lightning/package.py"),
-    private_names.TRANSFORMERS: import_adapter("transformers.py"),
-    private_names.ACCELERATE: import_adapter("accelerate.py"),
+    private_names.TRANSFORMERS: import_adapter("transformers/__init__.py"),
+    private_names.ACCELERATE: import_adapter("accelerate/accelerator.py"),
 }
 
 

@@ -163,7 +163,7 @@ class Accelerator(FleetAccelerator):
     @property
     def num_processes(self) -> int:
         """That of the start. In a split batch it is the present number, by which a loss may be scaled."""
-        if self._step is not None and self._run is not None and self._run.is_split:
+        if self._step is not None and self._run is not None and self._run.mode.is_split:
             return self._run.count_shares(self._step)[1]
         return self.processes
 
@@ -313,7 +313,7 @@ class Accelerator(FleetAccelerator):
     def _count_scheduler_steps(self) -> int:
         # Accelerate steps a scheduler once per process, also between epochs.
         if self._step is None:
-            return self.processes if self._run is None else self._run.planned_workers
+            return self.processes if self._run is None else self._run.counter.planned_workers
         if self._step.state is StepState.REDUCED and self._open().updates is None:
             raise UsageError(
                 "scheduler.step() was called before optimizer.step(). shoal may have to repeat the "
@@ -367,7 +367,7 @@ class Accelerator(FleetAccelerator):
         if self._loaded_checkpoint is not None:
             run.files.start_from(self._loaded_checkpoint)
         if start and not (run.fleet.step_count or self._missing_checkpoint):
-            steps = 0 if run.epoch_batches == math.inf else start * run.epoch_steps
+            steps = 0 if run.counter.epoch_batches == math.inf else start * run.counter.epoch_steps
             run.start_at(steps, start)
         run.join(missing_checkpoint=self._missing_checkpoint)
         given_steps = max_steps
@@ -428,12 +428,16 @@ class Accelerator(FleetAccelerator):
 
     def _equals_epochs(self, run: TrainerRun, total: int | None, max_steps: int | None) -> bool:
         """Whether the step limit is that of all epochs, at the run's first size or at this launch's."""
-        if not (total and max_steps) or run.epoch_batches == math.inf or run.growth is not None:
+        if (
+            not (total and max_steps)
+            or run.counter.epoch_batches == math.inf
+            or run.mode.growth is not None
+        ):
             return False
-        if max_steps == total * run.epoch_steps:
+        if max_steps == total * run.counter.epoch_steps:
             return True
-        with patching(run, planned_workers=self.processes):
-            return max_steps == total * run.epoch_steps
+        with patching(run.counter, planned_workers=self.processes):
+            return max_steps == total * run.counter.epoch_steps
 
     def _warn_if_break_is_early(self, max_steps: int, epochs: int) -> None:
         fleet = self.fleet
@@ -446,23 +450,23 @@ class Accelerator(FleetAccelerator):
 
     def _keep_schedules(self, run: TrainerRun, total: int | None, max_steps: int | None) -> None:
         """Convert what the script has planned for this launch's size to the run's own plan."""
-        ratio = Fraction(self.processes, run.planned_workers)
+        ratio = Fraction(self.processes, run.counter.planned_workers)
         if max_steps is None:
-            ratio *= run.reference_batches
-            with patching(run, planned_workers=self.processes):
-                ratio /= run.reference_batches
+            ratio *= run.counter.reference_batches
+            with patching(run.counter, planned_workers=self.processes):
+                ratio /= run.counter.reference_batches
         steps = max_steps or 0
-        if max_steps is None and total and run.epoch_batches != math.inf:
-            steps = total * run.epoch_steps
+        if max_steps is None and total and run.counter.epoch_batches != math.inf:
+            steps = total * run.counter.epoch_steps
         for wrapper in self._prepared.schedulers:
             if not wrapper.step_with_optimizer:
                 continue
-            length = steps * run.planned_workers
+            length = steps * run.counter.planned_workers
             if is_ambiguous(wrapper.scheduler, float(ratio), length) and self.is_main_process:
                 _log.warning(
                     "The run resumes at another size while its rate is constant. shoal assumes that the "
                     "script multiplies its schedule's lengths by accelerator.num_processes. If they are "
-                    f"fixed, resume on {run.planned_workers} worker(s), and then use `shoal resize`."
+                    f"fixed, resume on {run.counter.planned_workers} worker(s), and then use `shoal resize`."
                 )
             convert_lambdas(wrapper.scheduler, float(ratio))
 
@@ -487,7 +491,7 @@ class Accelerator(FleetAccelerator):
         while step := run.fleet.begin_step(run.source):
             run.workers.follow()
             self._step = step
-            self._step_batches = run.step_batches
+            self._step_batches = run.counter.step_batches
             self._scheduler_steps = 0
             if run.position.batches < skip_batches * self.processes:
                 for _ in step.micro_batches:
@@ -535,7 +539,9 @@ class Accelerator(FleetAccelerator):
         reference_steps = 1 if self._max_steps else run.preview_advance(self._step_batches)
         for index, batch in enumerate(step.micro_batches):
             self.sync_gradients = index == len(step) - 1
-            self._scheduler_steps = run.planned_workers * reference_steps * self.sync_gradients
+            self._scheduler_steps = (
+                run.counter.planned_workers * reference_steps * self.sync_gradients
+            )
             yield from self._yield_batch(batch)
             updates.end_batch(step)
         if updates.commit(step):
@@ -584,7 +590,7 @@ class Accelerator(FleetAccelerator):
         # Accelerate divides by the full accumulation, also in an epoch's last and shorter step.
         run, step = self._run, self._step
         count, processes = run.count_shares(step)
-        factor = math.ceil(count / processes) / run.step_accumulation
+        factor = math.ceil(count / processes) / run.mode.step_accumulation
         if self._prepared.custom and not self._accumulates and run.has_extra_passes(step):
             # Without accumulate(), the script has no reason to look at sync_gradients.
             run.interface.held_batch.warn(
@@ -615,19 +621,22 @@ class Accelerator(FleetAccelerator):
         if not self.sync_gradients:
             run.interface.undo_rest_of_step()  # Such as the update of a teacher.
             return True
-        local_batches = run.local_batches
+        local_batches = run.counter.local_batches
         reference_steps = run.advance(self._step_batches)
         if run.fleet.loss_scale < loss_scale:
             return True
-        if run.growth is None:
-            self._scheduler_steps = run.planned_workers * (
+        if run.mode.growth is None:
+            self._scheduler_steps = run.counter.planned_workers * (
                 1 if self._max_steps else reference_steps
             )
-        elif run.growth.max_steps and self._max_steps:
-            self._scheduler_steps = run.planned_workers * run.growth.count_scheduler_steps()
+        elif run.mode.growth.max_steps and self._max_steps:
+            self._scheduler_steps = (
+                run.counter.planned_workers * run.mode.growth.count_scheduler_steps()
+            )
         else:  # As if each local batch had a process.
-            limit = run.planned_workers * (self._max_steps or math.inf)
-            self._scheduler_steps = run.count_local_steps(local_batches, limit)
+            limit = run.counter.planned_workers * (self._max_steps or math.inf)
+            epochs = run.interface.session.length.max_epochs
+            self._scheduler_steps = run.counter.count_local_steps(local_batches, limit, epochs)
         return False
 
     def _evaluate(self, prepared: PreparedLoader) -> Iterator[Any]:

@@ -133,7 +133,7 @@ class ElasticFitLoop(_FitLoop):
         if run.is_at_start:  # The script's objects hold all state, also that of ckpt_path.
             run.start()
         self.trainer.strategy.rewind_files()
-        if run.position.is_validation_pending and run.batches_left:
+        if run.position.is_validation_pending and run.counter.batches_left:
             with run.fleet.long_operation():  # The checkpoint is from the middle of a validation.
                 loop.validate()
             run.position.is_validation_pending = False
@@ -276,8 +276,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self._keeps_zeros = False
         self._has_own_backward = is_overridden("backward", trainer.lightning_module)
         self._has_own_zero_grad = is_overridden("optimizer_zero_grad", trainer.lightning_module)
-        trainer.accumulate_grad_batches = run.accumulation
-        trainer.fit_loop.max_batches = min(run.worker_batches, run.limit_batches)
+        trainer.accumulate_grad_batches = run.mode.accumulation
+        trainer.fit_loop.max_batches = min(run.counter.worker_batches, run.counter.limit_batches)
         batches = trainer.fit_loop.max_batches
         if isinstance(trainer.val_check_interval, float) and batches < math.inf:
             trainer.val_check_batch = max(1, int(batches * trainer.val_check_interval))
@@ -341,12 +341,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         run, trainer = self.trainer_run, self.trainer
         run.workers.follow()
         self._follow_step_count()
-        self._window = run.step_accumulation
-        if 0 < run.batches_left < math.inf:
-            done = run.earlier_batches
-            left = math.ceil(run.batches_left * run.step_accumulation / run.step_batches)
-            trainer.fit_loop.max_batches = min(done + left, run.limit_batches)
-            self._window = min(left, run.step_accumulation)
+        self._window = run.mode.step_accumulation
+        if 0 < run.counter.batches_left < math.inf:
+            done = run.counter.earlier_batches
+            left = math.ceil(
+                run.counter.batches_left * run.mode.step_accumulation / run.counter.step_batches
+            )
+            trainer.fit_loop.max_batches = min(done + left, run.counter.limit_batches)
+            self._window = min(left, run.mode.step_accumulation)
 
     def _follow_step_count(self) -> None:
         run, steps = self.trainer_run, self.manual_optimization.optim_step_progress
@@ -381,12 +383,12 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     def _run_step(self) -> None:
         run, progress = self.trainer_run, self.batch_progress
         self._place = _StepPlace(
-            first=run.earlier_batches,
+            first=run.counter.earlier_batches,
             first_total=progress.total.completed,
-            batches=run.step_batches,
-            ends_epoch=0 < run.batches_left <= run.step_batches,
+            batches=run.counter.step_batches,
+            ends_epoch=0 < run.counter.batches_left <= run.counter.step_batches,
         )
-        if run.epoch_batches == math.inf and run.workers.step_together:
+        if run.counter.epoch_batches == math.inf and run.workers.step_together:
             batches, processes = run.count_shares(self.step)  # A stream's last step may be shorter.
             self._window = min(self._window, math.ceil(batches / processes))
         had_ended = progress.is_last_batch
@@ -418,8 +420,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
 
     def _run_batches(self) -> Any:
         run, step, fetcher = self.trainer_run, self.step, None
-        batches, allowed = step.micro_batches, run.limit_batches - self._place.first
-        if 0 < allowed < len(step) == run.step_accumulation:
+        batches, allowed = step.micro_batches, run.counter.limit_batches - self._place.first
+        if 0 < allowed < len(step) == run.mode.step_accumulation:
             # limit_train_batches ends the epoch inside this step.
             self._window = int(allowed)
             batches = iter(list(batches)[: self._window])
@@ -451,7 +453,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             restore_totals = self._copy_totals(is_filler)
             try:
                 with ExitStack() as stack:
-                    if run.is_held:
+                    if run.mode.is_held:
                         self._act_as_ddp_rank(done, stack)
                     self.advance(fetcher)
                 restore_totals()
@@ -462,7 +464,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     def _warn_about_hooks(self) -> None:
         run, trainer = self.trainer_run, self.trainer
         names = ["on_train_batch_start", "on_before_backward", "on_after_backward"]
-        if not run.is_held:  # _act_as_ddp_rank() calls it for one rank's batches only.
+        if not run.mode.is_held:  # _act_as_ddp_rank() calls it for one rank's batches only.
             names.append("on_train_batch_end")
         owners = trainer.lightning_module, *trainer.callbacks
         hooks = (getattr(owner, name) for owner in owners for name in names)
@@ -472,7 +474,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         """Run this worker's next batch as the rank that has it under DDP would."""
         run, trainer, plan = self.trainer_run, self.trainer, self.step.plan
         run.interface.follow_rank_zero(self._window)
-        if run.is_split:  # Each worker has as many batches as a rank.
+        if run.mode.is_split:  # Each worker has as many batches as a rank.
             return
         earlier = sum(plan.all_shares[: plan.membership.ranks[0]])
         self._set_batch_progress((earlier + done) % self._window)
@@ -488,13 +490,13 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         """Call it for what combines the batches that DDP's ranks would run at the same time."""
         run = self.trainer_run
         busy_workers = sum(map(bool, self.step.plan.all_shares))
-        lacks_ranks = run.is_held and not run.is_split and busy_workers != run.planned_workers
+        lacks_ranks = run.mode.shares_rank_batches and busy_workers != run.counter.planned_workers
         if lacks_ranks and self.trainer.is_global_zero:
-            remedy = format_fixed_size(run.planned_workers)
+            remedy = format_fixed_size(run.counter.planned_workers)
             if can_split(run.loader):
                 remedy = f"--batch-policy split:{self.step.plan.global_batch} or {remedy}"
             _log.warning(
-                f"{call} now covers {busy_workers} instead of {run.planned_workers} batches, so "
+                f"{call} now covers {busy_workers} instead of {run.counter.planned_workers} batches, so "
                 f"the result differs from torchrun's. {remedy} prevents that."
             )
 
@@ -520,10 +522,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
                 interval = min(interval, after)  # More workers can make an epoch shorter than this.
             batches = [batch for batch in range(before + 1, after + 1) if batch % interval == 0]
         else:  # A fraction of the epoch counts the batches of all workers.
-            processes = self._place.batches / run.step_accumulation
+            processes = self._place.batches / run.mode.step_accumulation
             before = run.position.batches
-            after = run.epoch_batches if self._place.ends_epoch else before + self._place.batches
-            after = int(min(after, run.limit_batches))
+            after = (
+                run.counter.epoch_batches
+                if self._place.ends_epoch
+                else before + self._place.batches
+            )
+            after = int(min(after, run.counter.limit_batches))
             batches = [batch for batch in range(before + 1, after + 1) if self._ends_part(batch)]
         due = {
             min(window, math.ceil((batch - before) / processes))
@@ -545,12 +551,13 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         """Whether DDP on the planned workers validates after ``batch`` of all workers' batches."""
         run = self.trainer_run
         # The Trainer's own length follows the current workers.
-        if (length := min(run.worker_batches, run.limit_batches)) == math.inf:
+        if (length := min(run.counter.worker_batches, run.counter.limit_batches)) == math.inf:
             return False
         interval = max(1, int(length * cast("float", self.trainer.val_check_interval)))
-        if batch == min(run.epoch_batches, run.limit_batches):  # DDP pads or drops up to `length`.
+        # DDP pads or drops up to `length`.
+        if batch == min(run.counter.epoch_batches, run.counter.limit_batches):
             return length % interval == 0
-        processes = run.reference_batches / run.accumulation
+        processes = run.counter.reference_batches / run.mode.accumulation
         own = math.floor(batch / processes)
         return math.ceil(own * processes) == batch and own < length and own % interval == 0
 
@@ -583,7 +590,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         """Count the batch, and commit the step after its last one, before Lightning's hooks see it."""
         run, trainer, step = self.trainer_run, self.trainer, self.step
         name = "a change of accumulate_grad_batches during training"
-        refuse({name: (trainer.accumulate_grad_batches != run.accumulation, "Keep one value.")})
+        refuse(
+            {name: (trainer.accumulate_grad_batches != run.mode.accumulation, "Keep one value.")}
+        )
         if self._start.has_batch and self._start.started == self.batch_progress.total.started:
             self.is_accumulating = False  # on_train_batch_start() has ended the epoch.
             self._scheduler_steps = 1
@@ -651,7 +660,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             refuse({name: (is_kept, "Set accumulate_grad_batches.")})
         # Lightning has divided by accumulate_grad_batches, and weights a short batch like a full one.
         run = self.trainer_run
-        factor = self._window * run.accumulation // run.step_accumulation
+        factor = self._window * run.mode.accumulation // run.mode.step_accumulation
         loss = loss if factor == 1 else loss * factor
         self.step.backward(
             loss.squeeze() if loss.dim() else loss, weight=run.weigh_next_batch(self.step)

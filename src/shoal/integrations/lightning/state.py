@@ -328,24 +328,24 @@ def start_from_counters(run: TrainerRun, trainer: Any, checkpoint: dict[str, Any
     is_inside = epochs.started > epochs.processed or (is_stateful and not progress.is_last_batch)
     own_batches = progress.current.processed if is_inside else 0
     # A held batch counts as DDP does, whichever run has written the checkpoint.
-    written = {} if run.is_held else checkpoint.get("shoal", {})
+    written = {} if run.mode.is_held else checkpoint.get("shoal", {})
     if not written and not progress.is_last_batch:
         # A checkpoint from inside an accumulation has no gradients, so that step starts again.
-        repeated = own_batches % run.accumulation
+        repeated = own_batches % run.mode.accumulation
         own_batches -= repeated
         vars(progress.total).update({k: n - repeated for k, n in vars(progress.total).items()})
-    steps = math.ceil(own_batches / run.accumulation)
+    steps = math.ceil(own_batches / run.mode.accumulation)
     if written:
-        run.planned_workers = written["workers"]
+        run.counter.planned_workers = written["workers"]
         batches = written["batches"]
         # Up to 0.6, shoal shuffled the samples itself.
         run.use_order(None if written.get("seed") is None else SampleOrder(written["seed"]))
     else:
-        if checkpoint and epochs.processed and trainer.max_steps == -1 and not run.is_held:
-            run.infer_planned_workers((step - steps) / epochs.processed)
-        batches = steps * run.reference_batches
-    if own_batches and progress.is_last_batch and run.epoch_batches < math.inf:
-        batches = int(run.epoch_batches)
+        if checkpoint and epochs.processed and trainer.max_steps == -1 and not run.mode.is_held:
+            run.counter.infer_planned_workers((step - steps) / epochs.processed)
+        batches = steps * run.counter.reference_batches
+    if own_batches and progress.is_last_batch and run.counter.epoch_batches < math.inf:
+        batches = int(run.counter.epoch_batches)
     loaders = loop.last_fetcher.combined_loader.flattened
     can_continue = [hasattr(loader, "load_state_dict") for loader in loaders]
     if own_batches and not progress.is_last_batch:

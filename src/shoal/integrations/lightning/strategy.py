@@ -270,7 +270,7 @@ class ShoalStrategy(SingleDeviceStrategy):
                 return 1
         if workers is None or self.fleet is None:
             return count_start_workers()
-        is_in_split_batch = self._loop.trainer_run.is_split and self._loop.is_in_batch
+        is_in_split_batch = self._loop.trainer_run.mode.is_split and self._loop.is_in_batch
         if self._rank_loaders is not None and not is_in_split_batch:
             return count_start_workers()
         return self.fleet.workers
@@ -521,7 +521,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         refuse(
             {
                 "a batch_policy that accumulates, with manual optimization": (
-                    not trainer.lightning_module.automatic_optimization and run.accumulation > 1,
+                    not trainer.lightning_module.automatic_optimization
+                    and run.mode.accumulation > 1,
                     "Omit batch_policy.",
                 )
             }
@@ -530,8 +531,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         run.keeps_ranks_whole = True  # Hooks run after each batch, and see its index.
         if (steps := run.overrides.max_steps) is not None:
             fit_loop.epoch_loop.max_steps = steps
-            is_sized = run.epoch_batches < math.inf
-            fit_loop.max_epochs = math.ceil(steps / run.epoch_steps) if is_sized else -1
+            is_sized = run.counter.epoch_batches < math.inf
+            fit_loop.max_epochs = math.ceil(steps / run.counter.epoch_steps) if is_sized else -1
         if run.overrides.advised_end is not None:  # An advised run follows trials, which have none.
             for callback in trainer.early_stopping_callbacks:
                 vars(trainer)["callbacks"].remove(callback)
@@ -583,9 +584,9 @@ class ShoalStrategy(SingleDeviceStrategy):
             precision="fp16" if self._scales_loss else "fp32",
         )
         self.fleet = run.fleet
-        if is_manual and run.is_held and not run.is_split:
+        if is_manual and run.mode.shares_rank_batches:
             _require_all_ranks(run)
-        planned = run.planned_workers
+        planned = run.counter.planned_workers
         start_from_counters(run, trainer, checkpoint)
         run.join(resume_option="ckpt_path" if checkpoint else None)
         if run.is_at_start:
@@ -593,7 +594,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._workers = run.workers
         plugin = self.precision_plugin
         self._patch(plugin, backward=partial(self._backward, plugin.backward))
-        if run.planned_workers != planned:
+        if run.counter.planned_workers != planned:
             self._loop.attach(run)
             run.replan(self._configure_schedulers_again)
         if not run.is_at_start:
@@ -823,9 +824,9 @@ class ShoalStrategy(SingleDeviceStrategy):
         save = partial(super().save_checkpoint, filepath=filepath, storage_options=storage_options)
         if self._workers is not None:
             run = self._loop.trainer_run
-            if not run.is_held and (run.fleet.workers > 1 or run.planned_workers > 1):
+            if not run.mode.is_held and (run.fleet.workers > 1 or run.counter.planned_workers > 1):
                 checkpoint["shoal"] = {
-                    "workers": run.planned_workers,
+                    "workers": run.counter.planned_workers,
                     "batches": run.position.batches,
                     "seed": None if run.order is None else run.order.seed,
                 }
@@ -909,18 +910,18 @@ def _extend(loop: object, kind: type) -> None:
 
 def _require_all_ranks(run: TrainerRun) -> None:
     """The script updates after each batch, so one worker cannot train the batches of two ranks."""
-    if (run.interface.session.world.min_workers or 1) >= run.planned_workers:
+    if (run.interface.session.world.min_workers or 1) >= run.counter.planned_workers:
         return
-    fixed_size = format_fixed_size(run.planned_workers).split()
+    fixed_size = format_fixed_size(run.counter.planned_workers).split()
     command = RunCommand.from_environment().format_with_option(*fixed_size)
     alternative = ""
     if can_split(run.loader):
-        samples = run.reference_batches * run.batch_size
+        samples = run.counter.reference_batches * run.mode.batch_size
         alternative = f" To go on with larger batches instead, pass --batch-policy split:{samples}."
     raise UsageError(
         "With manual optimization or an optimizer that needs a closure, this script's steps equal "
-        f"torchrun's only on at least {run.planned_workers} workers.{alternative} Otherwise make it wait "
-        f"for a lost worker's replacement:\n  {command}"
+        f"torchrun's only on at least {run.counter.planned_workers} workers.{alternative} "
+        f"Otherwise make it wait for a lost worker's replacement:\n  {command}"
     )
 
 

@@ -1,12 +1,7 @@
-"""What the adapters share: a fleet, and a trainer's place in the run.
+"""A trainer's place in the run: its fleet, its data and its state.
 
-A framework plans its schedules once, for the workers that the run starts with, as it would under DDP.
-A step of that many workers is a *reference step*. After a resize a step counts as more or less than one.
-
-Under ``--adapt`` the global batch is *held*, unless the user has chosen a batch or a rule. Every step is
-then a reference step, and the framework sees the DDP run of the starting workers at any size.
-
-A *split* batch is counted in the loader's own batches too, although a worker's are larger or smaller.
+Under ``--adapt`` the global batch is *held*, unless the user has chosen a batch or a rule. The framework
+then sees the DDP run of the starting workers at any size.
 """
 
 from __future__ import annotations
@@ -18,8 +13,7 @@ import sys
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
-from fractions import Fraction
+from dataclasses import asdict, replace
 from typing import Any, Protocol
 
 import torch
@@ -52,8 +46,10 @@ from shoal.fleet.step.batch_policy import (
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.batch_counter import BatchCounter, EpochPosition
+from shoal.integrations.shared.batch_modes import BatchMode, choose_mode, is_per_worker
 from shoal.integrations.shared.framework_files import FrameworkFiles
-from shoal.integrations.shared.loaders import count_batches, fit_batch_size, read_batch_size
+from shoal.integrations.shared.loaders import fit_batch_size, read_batch_size
 from shoal.integrations.shared.manual_updates import ManualUpdates
 from shoal.integrations.shared.models import check_unwrapped
 from shoal.integrations.shared.rank_entries import Framework, RankEntries
@@ -71,24 +67,6 @@ from shoal.sync import AllReduce
 _log = logging.getLogger(__name__)
 
 _PART_NAME = "trainer"
-_MAX_PLANNED_WORKERS = 1024
-
-
-@dataclass
-class EpochPosition:
-    """The committed steps of an epoch, and the batches that all workers used in them.
-
-    Attributes:
-        is_validation_pending: the last step has left its validation to the end of the epoch, where
-            the workers that were idle in it take part too.
-        validated_batches: the batches of the open step whose validations have run. A retry skips them.
-    """
-
-    epoch: int = -1
-    steps: int = 0
-    batches: int = 0
-    is_validation_pending: bool = False
-    validated_batches: int = 0
 
 
 class FrameworkState(Stateful, Framework, Protocol):
@@ -122,18 +100,14 @@ class TrainerRun:
     """Connect one framework trainer to a fleet: :meth:`open`, :meth:`join`, then :meth:`epochs`.
 
     Args:
+        limit_batches: the most that one worker trains in an epoch. A float is a fraction.
         splits_held_batch: whether to split it if the loader allows that, instead of sharing DDP's batches.
 
     Attributes:
-        is_held: whether every step has the samples of DDP on the planned workers.
+        counter: the epoch's length, and the position in it.
         interface: what the adapter may use of the fleet besides its public methods, after :meth:`open`.
         order: the run's, or None if shoal shuffles the samples itself.
-        accumulation: batches in a step of one worker alone, or of one rank if the batch is held or split.
-            If the batch grows, in a final step.
-        planned_workers: the workers of a reference step. A run keeps the number that it began with.
         framework_trainer: the object that a study asks to validate, if there is one.
-        epoch_batches: batches in an epoch; infinite for a stream without a length.
-        limit_batches: the most that one worker trains in an epoch. The argument may be a fraction.
         extra_steps: the framework's step count minus the fleet's. A batch may have any number of updates.
         updates: set if the script's optimizers run outside the fleet's step.
         has_started: whether the start hooks have run. No framework calls a save hook before them.
@@ -162,7 +136,7 @@ class TrainerRun:
         self.framework_trainer: Any = None
         self._policy = find_imposed_policy(self.overrides) or self._policy
         is_loader = isinstance(loader, DataLoader)
-        self._given_local_batch = read_batch_size(loader) * accumulation if is_loader else 1
+        script_batch = read_batch_size(loader) * accumulation if is_loader else 1
         self._fit_loader(loader)
         refuse(
             {
@@ -171,7 +145,7 @@ class TrainerRun:
                     "Use a DataLoader.",
                 ),
                 f"batch_policy={self._policy.name!r} for batches of unknown size": (
-                    is_loader and loader.batch_sampler is None and not self._is_per_worker,
+                    is_loader and loader.batch_sampler is None and not is_per_worker(self._policy),
                     "Use one DataLoader that has a batch_size, or omit batch_policy.",
                 ),
                 "schedule= or scheduler= in an adapter": (
@@ -186,33 +160,24 @@ class TrainerRun:
         )
         self._options = options
         self._given_accumulation = accumulation
-        self.planned_workers = count_start_workers()
-        self.is_held = holds_batch(options)
+        self._is_held = holds_batch(options)
         self.order = self._choose_order(framework_order)
-        self.batch_size = read_batch_size(loader)
-        self._local_batch = self.batch_size * accumulation
+        batch_size = read_batch_size(loader)
         self._arrange(loader, framework_order)
-        if self.is_held and not self.is_split:
+        if self._is_held and not isinstance(self._policy, Split):
             kind = Split if splits_held_batch and can_split(self.loader) else Constant
-            self._policy = kind(self._local_batch * self.planned_workers)
+            self._policy = kind(batch_size * accumulation * count_start_workers())
             self._options = {**options, "batch_policy": self._policy}
-        self._check_global_batch()
-        has_ranks = self.is_held or self.is_split
-        self.accumulation = accumulation if has_ranks else self._batches_per_step(1)
-        self.epoch_batches = count_batches(self.loader)
-        self._limit_steps = None
-        if isinstance(limit_batches, float):
-            is_whole = limit_batches == 1
-            limit_batches = (
-                math.inf if is_whole else max(1, int(self.worker_batches * limit_batches))
-            )
-        self.limit_batches = limit_batches if limit_batches < self.worker_batches else math.inf
-        if self.limit_batches < math.inf:
-            self._limit_steps = math.ceil(limit_batches / self.accumulation)
-            self.epoch_batches = min(self.epoch_batches, self._limit_steps * self.accumulation)
-            if isinstance(self._policy, Growing):
-                self.epoch_batches = self.limit_batches
-        self.position = EpochPosition()
+        mode = self._create_mode(batch_size)
+        mode.check(count_start_workers())
+        self.counter = BatchCounter(
+            mode,
+            self.loader,
+            count_start_workers(),
+            limit=limit_batches,
+            script_batch=script_batch,
+            count_workers=lambda: self.fleet.workers,
+        )
         self._first_position = EpochPosition()
         self._first_step = 0
         self.extra_steps = 0
@@ -225,31 +190,26 @@ class TrainerRun:
         self._saves_as_primary = True
 
     @property
-    def is_split(self) -> bool:
-        """Whether the present workers split the global batch, each in the script's own number of passes."""
-        return isinstance(self._policy, Split)
+    def mode(self) -> BatchMode:
+        return self.counter.mode
 
-    def _check_global_batch(self) -> None:
-        size = self._policy.global_batch(self._local_batch, sys.maxsize)
-        if self.is_split and size % self._local_batch:
-            raise UsageError(
-                f"split:{size} is no multiple of the script's batch size times its accumulation, "
-                f"{self._local_batch}. Give that times the usual number of workers, as in "
-                f"split:{self._local_batch * self.planned_workers}."
-            )
-        if size % self.batch_size:
-            raise UsageError(
-                f"The batch_policy has a global batch of {size}. Make it a multiple of the batch size, "
-                f"{self.batch_size}."
-            )
+    @property
+    def position(self) -> EpochPosition:
+        return self.counter.position
+
+    def _create_mode(self, batch_size: int, growth: BatchGrowth | None = None) -> BatchMode:
+        kind = choose_mode(self._policy, is_held=self._is_held)
+        return kind(self._policy, batch_size, self._given_accumulation, growth)
 
     def _choose_order(self, framework_order: FrameworkOrder | None) -> SampleOrder | None:
         """Return the order of a new run. One that is stored arrives with the run's state."""
         if framework_order is None or framework_order.seed is None:
             return None
         seed = self._options.get("seed") if self.overrides.seed is None else self.overrides.seed
-        if self.is_held:
-            return SampleOrder(framework_order.seed if seed is None else seed, self.planned_workers)
+        if self._is_held:
+            return SampleOrder(
+                framework_order.seed if seed is None else seed, count_start_workers()
+            )
         # A sync rule may cut shoal's permutation into fixed shards, and reads lost samples again.
         keeps_own_order = seed is not None or _has_sync_rule(self._options)
         if keeps_own_order and not self.overrides.adapt:
@@ -272,19 +232,16 @@ class TrainerRun:
             fit_batch_size(loader, self.overrides.global_batch)
 
     @property
-    def growth(self) -> BatchGrowth | None:
-        return self.interface.session.length.growth
-
-    @property
     def manual_update_conflict(self) -> str:
         """Name the setting that needs the fleet to make the updates, if there is one."""
-        options = self._options
+        options, mode = self._options, self.mode
         conflicts = {
             "a sync rule": _has_sync_rule(options),
             "--replica-size": worker_env.is_sharded_run,
             "a scaling rule": options.get("scaling") is not None,
             "deterministic=True": options.get("deterministic"),
-            "a batch_policy that accumulates": not self._has_rank_batches and self.accumulation > 1,
+            "a batch_policy that accumulates": not mode.has_worker_per_rank
+            and mode.accumulation > 1,
             "a study's learning rate": self.overrides.lr_factor or self.overrides.schedule,
         }
         return next((name for name, is_used in conflicts.items() if is_used), "")
@@ -342,6 +299,8 @@ class TrainerRun:
                 self.updates.attach(self.interface.session)
             self._open_source()
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
+            growth = self.interface.session.length.growth
+            self.counter.mode = self._create_mode(self.mode.batch_size, growth)
             self._adapt_length_check(self._schedulers if paces_schedulers else [])
             self.rank_entries = RankEntries(
                 self, trainer, self.interface.session, self.workers.isolating
@@ -363,11 +322,11 @@ class TrainerRun:
 
         With 3 of 4 planned workers, only 3 steps in 4 do. A sync rule also repeats a lost worker's samples.
         """
-        if self.growth is not None and self.growth.max_steps:
+        if not self.mode.has_steady_schedule:
             return False
         # The check measures the pace between two steps. No samples are repeated in the first two.
         is_exact = self.workers.step_together or self.fleet.step_count <= self._first_step + 2
-        return is_exact and self.step_batches == self.reference_batches
+        return is_exact and self.counter.step_batches == self.counter.reference_batches
 
     def use_loader(
         self, loader: DataLoader[Any], framework_order: FrameworkOrder | None = None
@@ -384,21 +343,21 @@ class TrainerRun:
             self.use_loader(self._given_loader, self._framework_order)
 
     def _open_source(self) -> None:
-        if self._limit_steps is None:
-            self.epoch_batches = count_batches(self.loader)
+        counter, mode, session = self.counter, self.mode, self.interface.session
+        counter.use_loader(self.loader)
         self.source = self.fleet.source(
-            undo_batching(self.loader) if self.is_split else self.loader,
-            local_batch=self._local_batch,
-            limit_steps=self._limit_steps,
+            undo_batching(self.loader) if mode.is_split else self.loader,
+            local_batch=mode.local_batch,
+            limit_steps=counter.limit_steps,
             to_device=self._moves_batches,
         )
-        has_statistics = bool(self.interface.session.executor.norm.size)
-        if self.is_held and not self.is_split and (self.keeps_ranks_whole or has_statistics):
-            self.source.batching = replace(self.source.batching, ddp_ranks=self.planned_workers)
-        if self.growth is not None:
-            self.growth.local_batch = self._given_local_batch
-            if self._limit_steps is not None:
-                self.source.limit_samples = int(self.limit_batches) * self.batch_size
+        has_statistics = bool(session.executor.norm.size)
+        if mode.shares_rank_batches and (self.keeps_ranks_whole or has_statistics):
+            self.source.batching = replace(self.source.batching, ddp_ranks=counter.planned_workers)
+        if (growth := session.length.growth) is not None:
+            growth.local_batch = counter.script_batch
+            if counter.limit_steps is not None:
+                self.source.limit_samples = int(counter.limit_batches) * mode.batch_size
 
     def start_at(
         self, step: int, epoch: int, batches: int = 0, *, is_validation_pending: bool = False
@@ -409,14 +368,14 @@ class TrainerRun:
             batches: those that all workers have trained in ``epoch``.
         """
         progress, reader = self.interface.progress, self.source.reader
-        batches = int(min(batches, self.epoch_batches))
-        is_whole = batches == self.epoch_batches
-        steps = math.ceil(batches / self.reference_batches)
+        batches = int(min(batches, self.counter.epoch_batches))
+        is_whole = batches == self.counter.epoch_batches
+        steps = math.ceil(batches / self.counter.reference_batches)
         if batches:
-            self.position = EpochPosition(epoch, steps, batches, is_validation_pending)
+            self.counter.position = EpochPosition(epoch, steps, batches, is_validation_pending)
         elif epoch:
-            whole = 0 if self.epoch_batches == math.inf else int(self.epoch_batches)
-            self.position = EpochPosition(epoch - 1, batches=whole)
+            whole = 0 if self.counter.epoch_batches == math.inf else int(self.counter.epoch_batches)
+            self.counter.position = EpochPosition(epoch - 1, batches=whole)
         self._first_position = copy.copy(self.position)
         self._first_step = step
         self.files.start_at(step)
@@ -429,7 +388,7 @@ class TrainerRun:
         progress.skipped = (epoch + is_whole) * (reader.size - length)
         if batches and not is_whole:
             boundaries = reader.boundaries
-            progress.cursor += boundaries[batches] if boundaries else batches * self.batch_size
+            progress.cursor += boundaries[batches] if boundaries else batches * self.mode.batch_size
             if self._was_shuffled_by_releases and read_start_rank() == 0:
                 _log.warning(
                     "The checkpoint is from the middle of epoch %d. If shoal 0.6 or earlier wrote it, "
@@ -449,17 +408,6 @@ class TrainerRun:
         """Whether this script had shoal's order up to 0.6, and now has the framework's."""
         has_new_order = self.order is not None and not self.overrides.adapt
         return has_new_order and parse_loader(self._given_loader).shuffle
-
-    def infer_planned_workers(self, steps_per_epoch: float) -> None:
-        """Keep the schedule of a checkpoint that was planned for another number of workers."""
-        if self.epoch_batches == math.inf or self._limit_steps:
-            return
-        # The present number comes first, so that it wins a tie.
-        candidates = (self.planned_workers, *range(1, _MAX_PLANNED_WORKERS + 1))
-        self.planned_workers = min(
-            candidates,
-            key=lambda workers: round(abs(self._count_epoch_steps(workers) - steps_per_epoch)),
-        )
 
     def join(self, *, resume_option: str | None = None, missing_checkpoint: object = None) -> None:
         """Join the fleet and load its state.
@@ -485,7 +433,7 @@ class TrainerRun:
                     "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
                     "from an epoch's end, or continue the run with `shoal run --resume`."
                 )
-        if self.is_held and not self.is_split and is_primary and self.is_at_start:
+        if self.mode.shares_rank_batches and is_primary and self.is_at_start:
             self._note_held_batch()
         if resume_option and is_primary and self.fleet.step_count != self._first_step:
             _log.warning(
@@ -493,10 +441,11 @@ class TrainerRun:
             )
 
     def _note_held_batch(self) -> None:
+        samples = self.counter.reference_batches * self.mode.batch_size
         unit = " batches" if self.loader.batch_sampler is None else ""
         text = (
-            f"The global batch stays {self.reference_batches * self.batch_size}{unit} at every size, as under "
-            f"torchrun with a world size of {self.planned_workers}."
+            f"The global batch stays {samples}{unit} at every size, as under "
+            f"torchrun with a world size of {self.counter.planned_workers}."
         )
         self.interface.session.recorder.event({"kind": "note", "text": text})
 
@@ -530,7 +479,7 @@ class TrainerRun:
             for epoch in fleet.epochs(total, max_steps=max_steps):
                 is_under_way = epoch == self.position.epoch
                 if not is_under_way:
-                    self.position = EpochPosition(epoch)
+                    self.counter.position = EpochPosition(epoch)
                 yield is_under_way
         finally:
             if not sys.is_finalizing():
@@ -625,117 +574,6 @@ class TrainerRun:
             self.load_state_dict(saved)
             worker_state.load_changed_parts(registered)
 
-    @property
-    def _is_per_worker(self) -> bool:
-        return self._policy.name in ("proportional", "advised")
-
-    @property
-    def _has_rank_batches(self) -> bool:
-        """Whether a step is one of DDP, whose ranks each have the script's own accumulation."""
-        return self._is_per_worker or self.is_split
-
-    def _batches_per_step(self, workers: int) -> int:
-        return self._policy.global_batch(self._local_batch, workers) // self.batch_size
-
-    @property
-    def step_batches(self) -> int:
-        """Batches in a full step. A limit on an epoch's batches applies to each worker, as in DDP."""
-        if self.growth is not None:
-            return self.step_accumulation
-        return (
-            self.accumulation if self._limit_steps else self._batches_per_step(self.fleet.workers)
-        )
-
-    @property
-    def step_accumulation(self) -> int:
-        """Batches that one worker alone would have in the open step, if it is a full one."""
-        if self.growth is None:
-            return self.accumulation
-        return self.growth.step_batch // self.batch_size
-
-    @property
-    def earlier_batches(self) -> int:
-        """Batches that one process of an equal DDP run has trained in this epoch."""
-        if self.growth is None:
-            return self.position.steps * self.accumulation
-        return self.position.batches
-
-    @property
-    def local_batches(self) -> int:
-        """The script's own local batches that this epoch has completed, over all workers."""
-        rounded = math.floor if self.batches_left else math.ceil
-        return rounded(self.position.batches * self.batch_size / self._given_local_batch)
-
-    def count_limited_steps(self, reference_steps: int) -> int:
-        """Return how far the last step advances a scheduler in a run with a step limit.
-
-        Over a growing batch, it gets as many steps as it would at the final batch: those of the nearer limit.
-        """
-        if self.growth is None:
-            return 1
-        if (planned := self.growth.max_steps) is None:
-            return reference_steps
-        if (epochs := self.interface.session.length.max_epochs) and self.epoch_batches < math.inf:
-            planned = min(planned, epochs * self.epoch_steps)
-        return self.growth.count_scheduler_steps(planned)
-
-    def count_local_steps(self, earlier_batches: int, limit: float) -> int:
-        """Count the :attr:`local_batches` since then, slowed so that the run has at most ``limit``."""
-        epochs = self.interface.session.length.max_epochs
-        if not epochs or math.inf in (limit, self.epoch_batches):
-            return self.local_batches - earlier_batches
-        length = math.ceil(self.epoch_batches * self.batch_size / self._given_local_batch)
-        pace = min(1, Fraction(limit) / (epochs * length))
-        start = self.position.epoch * length
-        before = math.floor(pace * (start + earlier_batches))
-        return math.floor(pace * (start + self.local_batches)) - before
-
-    @property
-    def reference_batches(self) -> int:
-        """Batches in a reference step."""
-        return self._count_reference_batches(self.planned_workers)
-
-    def _count_reference_batches(self, planned_workers: int) -> int:
-        return self.accumulation if self._limit_steps else self._batches_per_step(planned_workers)
-
-    @property
-    def worker_batches(self) -> float:
-        """The length that DDP's loader would have on each planned worker."""
-        return self._count_worker_batches(self.planned_workers)
-
-    def _count_worker_batches(self, planned_workers: int) -> float:
-        if self.epoch_batches == math.inf:
-            return math.inf
-        rounded = math.floor if self.loader.drop_last and self._has_rank_batches else math.ceil
-        return rounded(
-            self.epoch_batches * self.accumulation / self._count_reference_batches(planned_workers)
-        )
-
-    @property
-    def epoch_steps(self) -> int:
-        """Reference steps in an epoch of known length."""
-        return self._count_epoch_steps(self.planned_workers)
-
-    def _count_epoch_steps(self, planned_workers: int) -> int:
-        return max(1, math.ceil(self._count_worker_batches(planned_workers) / self.accumulation))
-
-    @property
-    def batches_left(self) -> float:
-        """Batches left in the epoch. An estimate where workers do not step together."""
-        return self.trim(self.epoch_batches - self.position.batches)
-
-    def trim(self, batches: float) -> float:
-        """Leave out what ``drop_last`` drops, so that every worker has a batch in the last step."""
-        if self.loader.drop_last and self._has_rank_batches and batches < math.inf:
-            return batches - batches % (self.step_batches // self.accumulation)
-        return batches
-
-    def count_growing_steps(self, epochs: float) -> int:
-        """Spread the batch's growth over ``epochs``, and predict the step count at their end."""
-        assert self.growth is not None
-        self.growth.epochs = Fraction(str(epochs))
-        return self.growth.predict_steps(self.source)
-
     def count_shares(self, step: TrainingStep) -> tuple[int, int]:
         """Return the batches that are averaged in ``step``, and the processes of an equal DDP step.
 
@@ -744,17 +582,13 @@ class TrainerRun:
         if not self.workers.step_together:
             return len(step), 1
         shares = step.plan.counted_shares or step.plan.all_shares
-        batches = sum(shares)
-        if self.is_split:
-            return batches, sum(map(bool, shares))
-        processes = self._batches_per_step(self.fleet.workers) // self.accumulation
-        return batches, min(batches, processes)
+        return sum(shares), self.mode.count_busy_processes(shares, self.fleet.workers)
 
     def weigh_next_batch(self, step: TrainingStep) -> float:
         """Return the weight of a mean loss. As under DDP, a step's short last pass counts as a full one."""
         fractions = step.plan.pass_fractions
         if step.backward_calls >= len(fractions):
-            return self.batch_size
+            return self.mode.batch_size
         return fractions[step.backward_calls] * self.source.batching.pass_samples
 
     def has_extra_passes(self, step: TrainingStep) -> bool:
@@ -776,50 +610,41 @@ class TrainerRun:
         """
         session = self.interface.session
         executor = session.executor
-        is_countable = self.epoch_batches < math.inf and not (self._limit_steps or self.growth)
+        is_countable = self.counter.epoch_batches < math.inf and not (
+            self.counter.limit_steps or self.mode.growth
+        )
         if not (isinstance(executor, LocalStepExecutor) and session.steps.in_step and is_countable):
             return
         offset = session.progress.offset
         boundaries = self.source.reader.boundaries
-        synced = bisect_left(boundaries, offset) if boundaries else offset // self.batch_size
-        self._fleet_batches = synced + executor.clock.since // self.batch_size
+        synced = bisect_left(boundaries, offset) if boundaries else offset // self.mode.batch_size
+        self._fleet_batches = synced + executor.clock.since // self.mode.batch_size
 
     def _follow_fleet(self, batches: int) -> int:
         """Return how far a step of nominally that many batches moves the position, which never goes back."""
         if self._fleet_batches is None:
             return batches
-        if self.fleet.epoch > self.position.epoch or self.batches_left <= batches:
-            return int(self.batches_left)
+        if self.fleet.epoch > self.position.epoch or self.counter.batches_left <= batches:
+            return int(self.counter.batches_left)
         return max(0, self._fleet_batches + batches - self.position.batches)
 
     def advance(self, batches: int) -> int:
         """Count one step over ``batches`` batches, and return the reference steps that it began."""
-        position, before = self.position, self._reference_steps
-        batches = self._follow_fleet(batches)
-        position.steps += 1
-        position.validated_batches = 0
-        position.batches += int(min(batches, self.batches_left))
-        if not self.batches_left:
-            position.batches = int(self.epoch_batches)
-        return self._reference_steps - before
+        return self.counter.advance(self._follow_fleet(batches))
 
     def preview_advance(self, batches: int) -> int:
         """Return what :meth:`advance` will return."""
-        with patching(self, position=copy.copy(self.position)):
-            return self.advance(batches)
+        return self.counter.preview_advance(self._follow_fleet(batches))
 
-    @property
-    def _reference_steps(self) -> int:
-        steps = math.ceil(self.position.batches / self.reference_batches)
-        if self.growth is not None and self.batches_left:
-            # All of the smaller steps that make up a reference step have its rate.
-            steps = self.position.batches // self.reference_batches
-        return steps if self.epoch_batches == math.inf else min(steps, self.epoch_steps)
+    def count_limited_steps(self, reference_steps: int) -> int:
+        """Return how far the last step advances a scheduler in a run with a step limit."""
+        epochs = self.interface.session.length.max_epochs
+        return self.counter.count_limited_steps(reference_steps, epochs)
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "position": asdict(self.position),
-            "planned_workers": self.planned_workers,
+            "planned_workers": self.counter.planned_workers,
             "order": None if self.order is None else asdict(self.order),
             "extra_steps": self.extra_steps,
             "zeroed": sorted(self.zeroed),
@@ -847,8 +672,8 @@ class TrainerRun:
             return self._trainer.save_checkpoint()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self.position = EpochPosition(**state_dict["position"])
-        self.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
+        self.counter.position = EpochPosition(**state_dict["position"])
+        self.counter.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
         order = state_dict.get("order")  # Up to 0.6, shoal shuffled the samples of every run.
         self.order = None if order is None else SampleOrder(**order)
         self.extra_steps = state_dict.get("extra_steps", 0)

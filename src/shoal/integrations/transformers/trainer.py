@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from fractions import Fraction
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -248,14 +249,14 @@ class ShoalTrainer(Trainer):
             )
             if self.optimizer is not None:
                 shard_optimizer(self.optimizer)
-        args.gradient_accumulation_steps = run.accumulation
+        args.gradient_accumulation_steps = run.mode.accumulation
         args.max_steps = run.overrides.max_steps or args.max_steps
         if run.overrides.advised_end is not None:  # An advised run follows trials, which have none.
             self.pop_callback(transformers.EarlyStoppingCallback)
-        self._set_size(run.reference_batches // run.accumulation)
+        self._set_size(run.counter.reference_batches // run.mode.accumulation)
         self._epochs, _, examples, samples, batch, batches, _ = plan(args, loader)
         steps = self._reference_steps
-        epoch_steps = steps if run.epoch_batches == math.inf else run.epoch_steps
+        epoch_steps = steps if run.counter.epoch_batches == math.inf else run.counter.epoch_steps
         return 0, epoch_steps, examples, samples, batch, batches, steps
 
     def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
@@ -298,7 +299,7 @@ class ShoalTrainer(Trainer):
     def _reference_steps(self) -> int:
         if self.args.max_steps > 0:
             return self.args.max_steps
-        return math.ceil(self.args.num_train_epochs * self._run.epoch_steps)
+        return math.ceil(self.args.num_train_epochs * self._run.counter.epoch_steps)
 
     def _open_fleet(self) -> None:
         run, args, steps = self._run, self.args, self._reference_steps
@@ -349,14 +350,16 @@ class ShoalTrainer(Trainer):
     def _start_from_state(self) -> None:
         """Find the position in the data of a checkpoint, which any number of processes has written."""
         run, state = self._run, self.state
-        if run.epoch_batches == math.inf:
-            epoch, batches = 0, state.global_step * run.reference_batches
+        if run.counter.epoch_batches == math.inf:
+            epoch, batches = 0, state.global_step * run.counter.reference_batches
         else:
-            epochs = state.epoch or state.global_step / run.epoch_steps
+            epochs = state.epoch or state.global_step / run.counter.epoch_steps
             is_stepped = not isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR)
             if is_stepped and self.args.max_steps <= 0 and self.lr_scheduler.last_epoch > 0:
-                run.infer_planned_workers(self.lr_scheduler.last_epoch / epochs)
-            epoch, batches = divmod(round(epochs * run.epoch_batches), int(run.epoch_batches))
+                run.counter.infer_planned_workers(self.lr_scheduler.last_epoch / epochs)
+            epoch, batches = divmod(
+                round(epochs * run.counter.epoch_batches), int(run.counter.epoch_batches)
+            )
         run.start_at(state.global_step, epoch, 0 if self.args.ignore_data_skip else batches)
 
     def _run_epochs(self, total: int) -> None:
@@ -379,7 +382,7 @@ class ShoalTrainer(Trainer):
             limits = total, self.state.max_steps if self._ends_inside_epoch else None
         with closing(run.epochs(*limits)) as epochs:
             for is_under_way in epochs:
-                if not is_under_way and run.epoch_batches != math.inf:
+                if not is_under_way and run.counter.epoch_batches != math.inf:
                     # `shoal check` ends epochs early, and a data set may read this number.
                     self.state.epoch = max(self.state.epoch or 0, run.position.epoch)
                 with run.running_hooks(replay=is_under_way):
@@ -398,7 +401,7 @@ class ShoalTrainer(Trainer):
 
     def _run_step(self, step: TrainingStep) -> None:
         run, args, state = self._run, self.args, self.state
-        step_batches, loss_scale = run.step_batches, run.fleet.loss_scale
+        step_batches, loss_scale = run.counter.step_batches, run.fleet.loss_scale
         tokens = state.num_input_tokens_seen, vars(self).get("_total_train_tokens")
         batches, items, flos = self._fetch_batches(step)
         if run.has_extra_passes(step):
@@ -428,7 +431,7 @@ class ShoalTrainer(Trainer):
         )
         self._last_update = (norm, float(rate))
         if not run.workers.step_together:
-            flos *= min(step_batches, run.batches_left) / len(step)
+            flos *= min(step_batches, run.counter.batches_left) / len(step)
         self.current_flos += flos
         skipped_steps = 0
         if not run.workers.has_equal_step_counts:
@@ -446,9 +449,9 @@ class ShoalTrainer(Trainer):
             for _ in range(reference_steps):
                 self.lr_scheduler.step()
         state.global_step = run.fleet.step_count
-        epoch_batches = run.epoch_batches
+        epoch_batches = run.counter.epoch_batches
         if epoch_batches == math.inf:  # Trainer takes the run's length for that of a stream.
-            epoch_batches = args.max_steps * run.reference_batches
+            epoch_batches = args.max_steps * run.counter.reference_batches
         state.epoch = run.position.epoch + run.position.batches / epoch_batches
         self._update_max_steps()
         self._call_event("on_step_end")
@@ -490,7 +493,7 @@ class ShoalTrainer(Trainer):
             total_items, flos = map(sum, zip(*counts, strict=True))
             if sums_items:
                 items = own.new_tensor(total_items)
-        if run.is_held and not run.is_split and items is not None and not sums_items:
+        if run.mode.shares_rank_batches and items is not None and not sums_items:
             return batches, self._count_rank_items(step, batches, items), flos
         return batches, [items] * len(batches), flos
 
@@ -533,13 +536,13 @@ class ShoalTrainer(Trainer):
         run = self._run
         counted = len(step) - step.plan.fillers
         count, processes = run.count_shares(step)
-        passes = max(step.plan.all_shares) if run.is_split else count / processes
+        passes = run.mode.count_passes(step, count, processes)
         self.current_gradient_accumulation_steps = passes
         # A sum over the step's tokens needs equal weights, and a mean over the batch those of its samples.
         is_sum = items[0] is not None and (
             self.args.average_tokens_across_devices or processes == 1
         )
-        if run.is_held:  # DDP keeps the running statistics of rank 0.
+        if run.mode.is_held:  # DDP keeps the running statistics of rank 0.
             run.interface.follow_rank_zero(math.ceil(count / processes))
 
         logged_loss = LoggedLoss(self)
@@ -547,7 +550,7 @@ class ShoalTrainer(Trainer):
         def backward(loss: Tensor, **_: Any) -> None:
             # DDP adds up each process's losses and averages the processes. shoal averages the batches.
             if is_sum:
-                factor, weight = count / processes, run.batch_size
+                factor, weight = count / processes, run.mode.batch_size
             else:
                 factor, weight = passes, run.weigh_next_batch(step)
             logged_loss.note_backward(loss, factor, weight)
@@ -570,17 +573,24 @@ class ShoalTrainer(Trainer):
         run = self._run
         if self.args.max_steps > 0:
             return
-        if run.growth is not None:
-            self.state.max_steps = run.count_growing_steps(self.args.num_train_epochs)
+        if (growth := run.mode.growth) is not None:
+            growth.epochs = Fraction(str(self.args.num_train_epochs))
+            self.state.max_steps = growth.predict_steps(run.source)
             return
-        epochs, rest = divmod(self._reference_steps, run.epoch_steps)
+        epochs, rest = divmod(self._reference_steps, run.counter.epoch_steps)
         epochs -= max(0, run.position.epoch)
-        rest *= run.reference_batches
+        rest *= run.counter.reference_batches
         if epochs > 0:
-            spans = [(1, run.batches_left), (epochs - 1, run.trim(run.epoch_batches)), (1, rest)]
+            spans = [
+                (1, run.counter.batches_left),
+                (epochs - 1, run.counter.trim(run.counter.epoch_batches)),
+                (1, rest),
+            ]
         else:
             spans = [(1, max(0, rest - run.position.batches))]
-        steps = sum(count * math.ceil(batches / run.step_batches) for count, batches in spans)
+        steps = sum(
+            count * math.ceil(batches / run.counter.step_batches) for count, batches in spans
+        )
         is_unfinished = run.fleet.epoch < self.args.num_train_epochs and not self._ends_inside_epoch
         if is_unfinished and not run.workers.step_together:
             # The position is an estimate, and Trainer would evaluate and save after each further step.
@@ -592,7 +602,7 @@ class ShoalTrainer(Trainer):
     @property
     def _ends_inside_epoch(self) -> bool:
         """Whether the fleet needs the predicted step count as its limit. A growing batch has its own."""
-        return bool(self.args.num_train_epochs % 1) and self._run.growth is None
+        return bool(self.args.num_train_epochs % 1) and self._run.mode.growth is None
 
     def _set_rank(self, rank: int) -> None:
         vars(self.args.distributed_state).update(process_index=rank, local_process_index=rank)
@@ -615,7 +625,7 @@ class ShoalTrainer(Trainer):
     def _update_rank(self) -> None:
         was_primary = self.state.is_world_process_zero
         run = self._run
-        self._set_size(run.fleet.workers if run.is_split else run.step_batches // run.accumulation)
+        self._set_size(run.counter.processes)
         self._set_rank(self._run.workers.rank)
         if self.state.is_world_process_zero and not was_primary and self.is_in_train:
             if checkpoint := self._find_best_checkpoint():
