@@ -1,0 +1,271 @@
+"""The differences from torchrun that are no fault. The manual lists exactly these.
+
+An entry covers as little as it can. A conditional one would hide faults in other scripts, so it applies
+only if the caller states that its condition holds.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+from typing import Any
+
+import numpy as np
+
+from tests.whole_result.differences import Array, Difference, Kind, have_same_layout
+from tests.whole_result.names import DECIMAL, mask_decimals, mask_generated
+
+TOLERANCE = 1e-5
+"""For a tensor's element, and relative above 1."""
+FIGURE_TOLERANCE = 1e-4
+"""Relative, for a single figure such as a gradient's norm, which adds up the errors of many elements."""
+_LAST_BIT = {"float16": 2.0**-10, "bfloat16": 2.0**-7}
+_LEARNING_RATE = re.compile(r"(^|[_/])(lrs?|learning_rate)($|[-_/])")
+_DURATION = re.compile(
+    r"(^|[_/])(runtime|(samples|steps|tokens)_per_second|model_preparation_time"
+    r"|(elapsed|remaining|start|end|wall)_time|time_elapsed|last_time_checked|timestamp)$"
+    r"|(^|/)train_speed"
+)
+_EVALUATED = re.compile(
+    r"(^|[-_/])(val|valid|validation|eval)($|[-_/])"
+    r"|^(best_metric|best_model_score|best_score|current_score|kth_value|best_k_models)$"
+)
+_EVALUATION_BATCH_HOOK = re.compile(
+    r".*\.(validation_step|on_validation_batch_(start|end)|on_prediction_step"
+    r"|on_(before|after)_batch_transfer|transfer_batch_to_device)"
+)
+_TRAINING_BATCH_HOOK = re.compile(
+    r".*\.(training_step|on_train_batch_start|backward|on_(before|after)_backward|on_substep_end"
+    r"|on_(before|after)_batch_transfer|transfer_batch_to_device)"
+)
+_MEAN = re.compile(r"_epoch$|(^|/)(mean_token_accuracy|token_acc|entropy)$|(rewards|logps|logits)/")
+_DDP_RECORDS = {
+    ("distributed_state", "backend"),
+    ("distributed_state", "device"),
+    ("_setup_devices",),
+    ("module", "attributes", "_is_accelerate_prepared"),
+}
+_LOG_DIRECTORY = ("TensorBoardCallback", "logging_dir")
+_RANDOM_STATE_FILE = re.compile(r"rng_state(_\d+)?\.pth|random_states_\d+\.pkl")
+
+
+@dataclass(frozen=True)
+class Entry:
+    """An accepted difference.
+
+    Attributes:
+        name: As in the manual.
+        covers: Whether a difference is of this kind.
+        option: A conditional entry's name on the command line.
+        is_specific: It is conditional, and what it covers points to its condition.
+    """
+
+    name: str
+    reason: str
+    covers: Callable[[Difference], bool]
+    option: str = ""
+    is_specific: bool = False
+
+    @property
+    def is_conditional(self) -> bool:
+        return bool(self.option)
+
+
+def _has_key(difference: Difference, pattern: re.Pattern[str]) -> bool:
+    return any(isinstance(key, str) and pattern.search(key) for key in difference.keys)
+
+
+def _get_last_name(difference: Difference) -> str:
+    return next((key for key in reversed(difference.keys) if isinstance(key, str)), "")
+
+
+def _is_figure(value: Any) -> bool:
+    if isinstance(value, Array):
+        return value.values.dtype.kind in "fc"
+    return isinstance(value, float)
+
+
+def _differ_in_figures(difference: Difference) -> bool:
+    """Whether only finite numbers with fractions differ, also within a text or a name."""
+    reference, actual = difference.reference, difference.actual
+    if difference.kind not in (Kind.CHANGED, Kind.RENAMED):
+        return False
+    if isinstance(reference, str) and isinstance(actual, str):
+        return mask_decimals(mask_generated(reference)) == mask_decimals(mask_generated(actual))
+    if have_same_layout(reference, actual) and _is_figure(reference):
+        return np.array_equal(np.isfinite(reference.values), np.isfinite(actual.values))
+    return all(isinstance(each, float) and math.isfinite(each) for each in (reference, actual))
+
+
+def _is_rounding(difference: Difference) -> bool:
+    if not _differ_in_figures(difference):
+        return False
+    reference, actual = difference.reference, difference.actual
+    # A whole learning rate may be below the tolerance.
+    absolute = 0 if _has_key(difference, _LEARNING_RATE) else TOLERANCE
+    relative = FIGURE_TOLERANCE
+    if isinstance(reference, str):
+        reference, actual = (
+            [float(each) for each in DECIMAL.findall(mask_generated(text))]
+            for text in (reference, actual)
+        )
+    elif isinstance(reference, Array):
+        if reference.values.size > 1:
+            relative = TOLERANCE
+        relative = max(relative, _LAST_BIT.get(reference.dtype, 0))
+        reference, actual = reference.values, actual.values
+    is_small = np.isclose(actual, reference, rtol=0, atol=absolute, equal_nan=True)
+    return bool(np.all(is_small | np.isclose(actual, reference, rtol=relative, atol=0)))
+
+
+def _is_time(difference: Difference) -> bool:
+    reference, actual = difference.reference, difference.actual
+    if difference.kind is Kind.LINKED:
+        return mask_generated(difference.source) == mask_generated(actual)
+    if difference.kind not in (Kind.CHANGED, Kind.RENAMED):
+        return False
+    if _DURATION.search(_get_last_name(difference)):
+        return True
+    are_texts = isinstance(reference, str) and isinstance(actual, str)
+    return are_texts and mask_generated(reference) == mask_generated(actual)
+
+
+def _is_random_state_file(difference: Difference) -> bool:
+    is_sound = difference.kind not in (Kind.NEEDS_SHOAL, Kind.UNREADABLE)
+    return is_sound and bool(_RANDOM_STATE_FILE.fullmatch(PurePosixPath(difference.source).name))
+
+
+def _is_train_loss(difference: Difference) -> bool:
+    name = _get_last_name(difference).removeprefix("train/")
+    return _differ_in_figures(difference) and name in ("train_loss", "training_loss")
+
+
+def _is_ddp_record(difference: Difference) -> bool:
+    return any(difference.keys[-len(keys) :] == keys for keys in _DDP_RECORDS)
+
+
+def _is_log_directory(difference: Difference) -> bool:
+    is_unset = difference.kind is Kind.CHANGED and difference.reference is None
+    is_primary = difference.source == "values of rank 0"
+    return is_unset and not is_primary and difference.keys[-2:] == _LOG_DIRECTORY
+
+
+def _is_further_save_hook(difference: Difference) -> bool:
+    is_further = difference.kind in (Kind.EXTRA, Kind.DOUBLED) and len(difference.keys) == 1
+    return is_further and difference.row.get("hook") == "module.on_save_checkpoint"
+
+
+def _counts_hook(difference: Difference, hooks: re.Pattern[str]) -> bool:
+    """Whether one of these hooks has run more or less often."""
+    is_count = difference.kind in (Kind.MISSING, Kind.EXTRA, Kind.DOUBLED)
+    is_row = len(difference.keys) == 1
+    return is_count and is_row and bool(hooks.fullmatch(difference.row.get("hook", "")))
+
+
+def _is_evaluation_share(difference: Difference) -> bool:
+    if "epoch_loop.val_loop.batch_progress" in difference.keys:
+        return difference.kind is Kind.CHANGED
+    row = difference.row
+    is_lightning = row.get("call") == "fit" and row.get("stage") in ("sanity_check", "validate")
+    is_trainer = (row.get("call"), row.get("hook")) == ("train", "callbacks.on_prediction_step")
+    if not (is_lightning or is_trainer):
+        return False
+    is_alone = difference.kind is Kind.CHANGED and difference.actual == "rank 0 of 1"
+    return is_alone or _counts_hook(difference, _EVALUATION_BATCH_HOOK)
+
+
+def _is_evaluation_figure(difference: Difference) -> bool:
+    is_checkpoint = isinstance(difference.reference, str) and difference.reference.endswith(".ckpt")
+    return _differ_in_figures(difference) and (is_checkpoint or _has_key(difference, _EVALUATED))
+
+
+def _is_of_another_size(difference: Difference) -> bool:
+    if difference.keys[-1:] == ("torch.distributed",) and difference.kind is Kind.CHANGED:
+        their_rank, our_rank = (
+            str(each).partition(" of ")[0] for each in (difference.reference, difference.actual)
+        )
+        return their_rank == our_rank
+    is_training = difference.row.get("stage", "train") == "train"
+    return is_training and _counts_hook(difference, _TRAINING_BATCH_HOOK)
+
+
+def _is_partial_mean(difference: Difference) -> bool:
+    return _differ_in_figures(difference) and bool(_MEAN.search(_get_last_name(difference)))
+
+
+TIMES = Entry("Times", "Each run has its own durations, dates and dated names.", _is_time)
+ROUNDING = Entry("Rounding", "Gradients are added in another order.", _is_rounding)
+TRAIN_LOSS = Entry(
+    "`Trainer`'s `train_loss`",
+    "It covers all workers. torchrun's has only one rank's losses after the last log.",
+    _is_train_loss,
+)
+RANDOM_STATE_FILES = Entry(
+    "Files of random states",
+    "shoal seeds each batch, so a checkpoint has only rank 0's file, with other states.",
+    _is_random_state_file,
+)
+DDP_RECORDS = Entry(
+    "Accelerate's notes about DDP",
+    "Accelerate neither opens the process group nor wraps the model.",
+    _is_ddp_record,
+)
+LOG_DIRECTORY = Entry(
+    "TensorBoard's directory",
+    "Every worker knows it, because it may become rank 0.",
+    _is_log_directory,
+)
+SAVE_HOOKS = Entry(
+    "Save hooks", "They also run for shoal's own checkpoints.", _is_further_save_hook
+)
+EVALUATION_SHARES = Entry(
+    "An evaluation's batches",
+    "During training, workers evaluate the batches of one process, so that the size does not matter.",
+    _is_evaluation_share,
+)
+EVALUATION_FIGURES = Entry(
+    "An evaluation's figures",
+    "They are one process's, and count each sample once.",
+    _is_evaluation_figure,
+    option="evaluation",
+    is_specific=True,
+)
+RANDOM_NUMBERS = Entry(
+    "Random numbers",
+    "The script draws them while it trains, and gets other ones.",
+    _differ_in_figures,
+    option="random-numbers",
+)
+STREAM_END = Entry(
+    "A stream's last step",
+    "The stream does not fill it, and shoal does not pad it.",
+    _differ_in_figures,
+    option="stream-end",
+)
+ANOTHER_SIZE = Entry(
+    "Hooks at another size",
+    "A worker trains more or fewer batches, and torch.distributed counts the present workers.",
+    _is_of_another_size,
+    option="another-size",
+)
+GATHERS = Entry(
+    "Gathers at another size",
+    "The script combines the ranks within a step, which covers only the present workers.",
+    _differ_in_figures,
+    option="gathers",
+)
+PARTIAL_MEANS = Entry(
+    "Means after a failure",
+    "A tool's own means lack the batches of a lost worker, and those from before a resume.",
+    _is_partial_mean,
+    option="partial-means",
+)
+# The first entry that covers a difference takes it.
+ENTRIES = (
+    *(TIMES, ROUNDING, TRAIN_LOSS, RANDOM_STATE_FILES, DDP_RECORDS, LOG_DIRECTORY, SAVE_HOOKS),
+    *(EVALUATION_SHARES, EVALUATION_FIGURES, PARTIAL_MEANS, ANOTHER_SIZE),
+    *(RANDOM_NUMBERS, STREAM_END, GATHERS),
+)

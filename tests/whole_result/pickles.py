@@ -1,0 +1,110 @@
+"""Read a pickle as plain values, without importing the classes that it names.
+
+The comparison thus needs neither the script nor its environment. It is no protection against a hostile file.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import re
+import warnings
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+# These build tensors, arrays and containers, and are the only names that are imported.
+_BUILDERS = re.compile(
+    r"torch\._utils\._rebuild_(tensor(_v\d)?|parameter(_with_state)?|sparse_tensor)"
+    r"|torch\.storage\._load_from_bytes|torch\.serialization\._get_layout"
+    r"|torch\.(Size|device|\w+Storage|storage\.\w+Storage|(b?float|u?int|complex)\d\w*|bool)"
+    r"|numpy\.(ndarray|dtype|_?core\.(multiarray\.(_reconstruct|scalar)|numeric\._frombuffer))"
+    r"|joblib\.numpy_pickle\.NumpyArrayWrapper|collections\.(OrderedDict|deque)|_codecs\.encode"
+    r"|(builtins|__builtin__)\.(set|frozenset|list|tuple|dict|bytes|bytearray|complex|int|float)"
+)
+_LEGACY_TORCH_MAGIC = (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
+
+
+class PickledObject:
+    """Takes the place of a pickled class or function, and its instances that of the objects it would make."""
+
+    name = ""
+    fields: dict[Any, Any]
+
+    def __new__(cls, *arguments: Any, **options: Any) -> PickledObject:
+        self = super().__new__(cls)
+        self.fields = {"__class__": cls.name, **options}
+        if arguments:
+            self.fields["__args__"] = list(arguments)
+        return self
+
+    def __call__(self, *arguments: Any) -> PickledObject:
+        return type(self)(self, *arguments)
+
+    def __setstate__(self, state: Any) -> None:
+        self.fields.update(state if isinstance(state, dict) else {"__state__": state})
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.fields[key] = value
+
+    def extend(self, values: Any) -> None:
+        self.fields.setdefault("__items__", []).extend(values)
+
+    def append(self, value: Any) -> None:
+        self.extend([value])
+
+
+def is_pickle(path: Path) -> bool:
+    """Recognize a file of ``torch.save``, ``pickle`` or ``joblib``, whatever its name."""
+    with path.open("rb") as file:
+        start = file.read(2)
+    if start == b"PK" and zipfile.is_zipfile(path):
+        with zipfile.ZipFile(path) as archive:
+            return any(name.endswith("/data.pkl") for name in archive.namelist())
+    has_protocol = len(start) == 2 and start[0] == 0x80 and 2 <= start[1] <= 5
+    return has_protocol or (path.suffix in (".pkl", ".pickle") and start[:1] in (b"(", b"c"))
+
+
+def load_pickles(path: Path, names: set[str]) -> list[Any]:
+    """Return the file's objects, and add each class and function that it refers to to ``names``."""
+    with path.open("rb") as file:
+        start = file.read(32)
+    if start.startswith(b"PK") or _LEGACY_TORCH_MAGIC in start:
+        unpickler = _derive_unpickler(pickle.Unpickler, names)
+        module = SimpleNamespace(__name__="pickle", Unpickler=unpickler, load=pickle.load)
+        with warnings.catch_warnings(action="ignore"):
+            return [torch.load(path, "cpu", pickle_module=module, weights_only=False)]
+    data = path.read_bytes()
+    stream = io.BytesIO(data)
+    if b"joblib.numpy_pickle" in data:  # It writes arrays between the pickle's instructions.
+        from joblib.numpy_pickle import NumpyUnpickler
+
+        return [_derive_unpickler(NumpyUnpickler, names)(str(path), stream, True).load()]
+    unpickler = _derive_unpickler(pickle.Unpickler, names)
+    objects = []
+    while stream.tell() < len(data):
+        objects.append(unpickler(stream).load())
+    return objects
+
+
+def _rebuild_subclass(rebuild: Any, kind: Any, arguments: Any, state: Any) -> PickledObject:
+    return kind(rebuild(*arguments), state)
+
+
+def _derive_unpickler(base: Any, names: set[str]) -> Any:
+    class Unpickler(base):
+        def find_class(self, module: str, name: str) -> Any:
+            full_name = f"{module}.{name}"
+            names.add(full_name)
+            if _BUILDERS.fullmatch(full_name):
+                return super().find_class(module, name)
+            if full_name == "torch._tensor._rebuild_from_type_v2":
+                return _rebuild_subclass
+            if module.partition(".")[0] == "pathlib":
+                return lambda *parts: str(Path(*parts))
+            return type(name, (PickledObject,), {"name": full_name})
+
+    return Unpickler
