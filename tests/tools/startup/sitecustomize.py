@@ -68,4 +68,4 @@ def wait_for_gloo(module):
 if "TORCHELASTIC_ERROR_FILE" in os.environ:  # a worker of torchrun
     after_import("torch.distributed", wait_for_gloo)
 after_import("transformers.trainer_callback", wait_at_each_step)
-after_import("shoal.integrations.shared.start", report_readiness)
+after_import("shoal.integrations.shared.run", report_readiness)
