@@ -12,7 +12,7 @@ import pytest
 
 from shoal.launcher.forking.client import ForkServer
 from shoal.launcher.outputs.status import read_status
-from tests.frameworks.files import assert_same_files, list_logged_steps
+from tests.frameworks.files import assert_same_files
 from tests.frameworks.job import Job
 from tests.frameworks.table import FRAMEWORKS, ROWS, Event, Mode
 
@@ -191,14 +191,12 @@ def test_cell(tmp_path_factory, server, run_undisturbed, framework, mode, event)
     finally:
         job.kill()
         print(job.output)
-    assert_same_files(directory, reference)
+    assert_same_files(job, reference)
     # Training again from the start would give the same files.
     if mode is Mode.UNEDITED:
         assert job.count_kept_steps() >= AFTER_SAVE
     elif (mode, event) != (Mode.SHARDED, Event.KILL):  # Its only replica has no checkpoint yet.
         assert job.count_kept_steps() >= MID_EPOCH
-    if mode is not Mode.UNEDITED:  # An unedited script starts a new log whenever it restarts.
-        assert list_logged_steps(directory) == list_logged_steps(reference)
     is_idle = event is Event.GROW and count_idle_workers(job, 3)
     expected = ["1 of 3 workers are idle"] if is_idle else []
     warnings = list_warnings(job)
@@ -225,4 +223,4 @@ def test_a_variable_replaces_an_option_of_accelerate_launch(tmp_path):
     finally:
         theirs.kill()
         ours.kill()
-    assert_same_files(ours.directory, theirs.directory)
+    assert_same_files(ours, theirs.directory)

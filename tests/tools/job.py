@@ -10,12 +10,10 @@ from pathlib import Path
 from shoal.launcher.rundir import read_events
 from tests.launcher.supervised import until
 from tests.tools.workspace import create_workspace
+from tests.whole_result.launch import ISOLATE, PRIVATE
 
 SECONDS = 600
 MOST_STEPS = 50
-PRIVATE = ("DO_NOT_TRACK", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE")
-# Tools contact hubs and trackers by themselves, so they get a network that has only loopback.
-ISOLATE = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
 
 
 class Job:

@@ -1,55 +1,36 @@
 """Each tool must end with torchrun's weights and files, through kills, resizes and a resume."""
 
 import contextlib
-import json
 import os
 import re
 import signal
 
 import pytest
-import torch
-from safetensors.torch import load_file
 
 from tests.tools.job import Job
 from tests.tools.table import TOOLS
+from tests.whole_result.accepted import EVALUATION_FIGURES, PARTIAL_MEANS
+from tests.whole_result.comparison import compare_runs
+from tests.whole_result.known_faults import is_known_fault
+from tests.whole_result.readers import EVENT_FILE
 
 pytestmark = [pytest.mark.tools, pytest.mark.timeout(3000)]
 
 WARNING = re.compile(r"shoal (warning|error)|src/shoal/\S+\.py:\d+: ")
-# These are written per rank, per primary, and by ms-swift from one primary's TensorBoard file.
-NOT_COMPARED = re.compile(r".*/(rng_state.*\.pth|events\.out\..*|images/.*\.png)")
-DATED_DIRECTORY = re.compile(r"v\d+-\d{8}-\d{6}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d_[^/]*")
+# ms-swift draws its images from only one primary's TensorBoard file.
+NO_RESULTS = ("control", "run", "cache", "output.txt", "out/*/images")
+# Of the other tools, the tests compare the tree, the weights and the training log.
+WHOLE_RESULT = ("trl_sft",)
 
 
-def list_files(job):
-    """Return the paths of the tool's output, by names without their dates."""
-    paths = (path for path in sorted((job.directory / "out").rglob("*")) if path.is_file())
-    return {
-        DATED_DIRECTORY.sub("DATE", str(path.relative_to(job.directory))): path
-        for path in paths
-        if not NOT_COMPARED.fullmatch(str(path))
-    }
-
-
-def read_training_log(path):
-    rows = json.loads(path.read_text())["log_history"]
-    return [[row["step"], row["loss"], row["grad_norm"]] for row in rows if "loss" in row]
-
-
-def assert_same_output(job, reference):
-    ours, theirs = list_files(job), list_files(reference)
-    assert sorted(ours) == sorted(theirs)
-    weights = [name for name in theirs if name.endswith(".safetensors")]
-    assert len(weights) >= 2
-    for name in weights:
-        torch.testing.assert_close(
-            load_file(ours[name]), load_file(theirs[name]), atol=1e-5, rtol=0
-        )
-    # Losing the first directory's checkpoints would leave the same names in another one.
-    assert len({path.parent for path in (job.directory / "out").rglob("checkpoint-*")}) == 1
-    for name in (name for name in theirs if name.endswith("trainer_state.json")):
-        logs = (torch.tensor(read_training_log(files[name])) for files in (ours, theirs))
-        torch.testing.assert_close(*logs, atol=1e-4, rtol=1e-4)
+def is_in_training_result(difference):
+    source, keys = difference.source, difference.keys
+    if not source.startswith("out/") or EVENT_FILE in source:
+        return False
+    if source.endswith("trainer_state.json") and keys[:1] == ("log_history",):
+        is_row = len(keys) == 2 and "loss" in (difference.reference or difference.actual)
+        return is_row or keys[-1] in ("loss", "grad_norm")
+    return not keys or source.endswith(".safetensors")
 
 
 def disturb(job, most_workers):
@@ -80,16 +61,22 @@ def disturb(job, most_workers):
     assert min(trained) >= stopped_at, "The resume has repeated steps."
 
 
-def compare_with_torchrun(job, reference, most_workers=3):
+def compare_with_torchrun(job, reference, most_workers=3, *, is_whole=False):
     with contextlib.ExitStack() as stack:
         stack.callback(reference.kill)
         stack.callback(job.kill)
         reference.run_torchrun()
         disturb(job, most_workers)
-    assert_same_output(job, reference)
+    accept = [EVALUATION_FIGURES, PARTIAL_MEANS]
+    comparison = compare_runs(reference.directory, job.directory, accept=accept, ignore=NO_RESULTS)
+    faults = [each for each in comparison.differences if not is_known_fault(each)]
+    assert [str(each) for each in faults if is_whole or is_in_training_result(each)] == []
+    outputs = [name for name in comparison.compared if name.startswith("out/")]
+    assert sum(name.endswith(".safetensors") for name in outputs) >= 2
     assert [line for line in job.output.splitlines() if WARNING.search(line)] == []
 
 
 @pytest.mark.parametrize("tool", TOOLS, ids=lambda tool: tool.name)
 def test_a_disturbed_run_ends_like_torchrun(tmp_path, tool):
-    compare_with_torchrun(Job(tmp_path / "shoal", tool), Job(tmp_path / "torchrun", tool))
+    jobs = Job(tmp_path / "shoal", tool), Job(tmp_path / "torchrun", tool)
+    compare_with_torchrun(*jobs, is_whole=tool.name in WHOLE_RESULT)

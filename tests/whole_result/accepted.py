@@ -82,10 +82,10 @@ def _get_last_name(difference: Difference) -> str:
     return next((key for key in reversed(difference.keys) if isinstance(key, str)), "")
 
 
-def _is_figure(value: Any) -> bool:
-    if isinstance(value, Array):
-        return value.values.dtype.kind in "fc"
-    return isinstance(value, float)
+def _differ_in_finite_elements(reference: Any, actual: Any) -> bool:
+    if reference.values.dtype.kind not in "fc":
+        return False
+    return np.array_equal(np.isfinite(reference.values), np.isfinite(actual.values))
 
 
 def _differ_in_figures(difference: Difference) -> bool:
@@ -95,8 +95,8 @@ def _differ_in_figures(difference: Difference) -> bool:
         return False
     if isinstance(reference, str) and isinstance(actual, str):
         return mask_decimals(mask_generated(reference)) == mask_decimals(mask_generated(actual))
-    if have_same_layout(reference, actual) and _is_figure(reference):
-        return np.array_equal(np.isfinite(reference.values), np.isfinite(actual.values))
+    if have_same_layout(reference, actual):
+        return _differ_in_finite_elements(reference, actual)
     return all(isinstance(each, float) and math.isfinite(each) for each in (reference, actual))
 
 

@@ -118,7 +118,7 @@ def _read_distributed_checkpoint(directory: Path) -> Content:
 
 def _read_events(path: Path) -> Iterator[dict[str, Any]]:
     from google.protobuf.json_format import MessageToDict
-    from tensorboard.compat.proto.event_pb2 import Event
+    from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore
     from tensorboard.util.tensor_util import make_ndarray
 
     data, offset = path.read_bytes(), 0

@@ -1,0 +1,13 @@
+"""Faults that every run of a ``Trainer`` has. They are not accepted: remove each with its fix.
+
+The tests of frameworks and tools leave them out, so that they can compare everything else.
+"""
+
+_LAST_KEYS = (
+    ("distributed_state", "has_trainer"),  # shoal's flag is saved in training_args.bin.
+    ("TrainerControl", "args", "should_training_stop"),  # It is false in the last checkpoint.
+)
+
+
+def is_known_fault(difference):
+    return any(difference.keys[-len(keys) :] == keys for keys in _LAST_KEYS)
