@@ -67,8 +67,9 @@ def launch_both(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
         is_isolated=not options.network,
         timeout_seconds=options.timeout_seconds,
     )
-    program.run_torchrun(reference)
-    program.run_shoal(actual, options.adapt, shlex.split(options.shoal_options))
+    program.run(program.build_torchrun_command(), reference)
+    shoal_options = shlex.split(options.shoal_options)
+    program.run(program.build_shoal_command(options.adapt, shoal_options), actual)
     return [reference, actual]
 
 

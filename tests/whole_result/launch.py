@@ -39,24 +39,29 @@ class Program:
     is_isolated: bool = True
     timeout_seconds: float = 900
 
-    def run_torchrun(self, directory: Path) -> None:
+    def build_torchrun_command(self) -> list[str]:
+        """Return a module and its arguments."""
         options = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
-        self._run(directory, "torch.distributed.run", f"--nproc-per-node={self.workers}", *options)
+        return ["torch.distributed.run", f"--nproc-per-node={self.workers}", *options, *self.words]
 
-    def run_shoal(self, directory: Path, framework: str, options: Sequence[str] = ()) -> None:
+    def build_shoal_command(self, framework: str, options: Sequence[str] = ()) -> list[str]:
         fixed = ["--no-report", "--run-dir", f"{OWN_DIRECTORY}/run", "--adapt", framework]
         # Without the lower limit, training could begin before all workers have started.
         size = ["--workers", f"{self.workers}:{self.workers}"]
-        self._run(directory, "shoal", "run", *fixed, *size, *options)
+        return ["shoal", "run", *fixed, *size, *options, *self.words]
 
-    def _run(self, directory: Path, module: str, *options: str) -> None:
-        shutil.copytree(self.inputs, directory, symlinks=True)
-        environment = add_recorder(_build_environment(os.environ), directory)
+    def run(self, command: Sequence[str], directory: Path, *, is_recorded: bool = True) -> None:
+        """Run one of these commands in a new ``directory``, or raise :class:`LaunchError`."""
+        shutil.copytree(self.inputs, directory, symlinks=True, ignore=lambda *_: [OWN_DIRECTORY])
+        (directory / OWN_DIRECTORY).mkdir()
+        environment = build_environment(os.environ)
+        if is_recorded:
+            environment = add_recorder(environment, directory)
         prefix = ISOLATE if self.is_isolated else []
         output = directory / OWN_DIRECTORY / "output.txt"
         with output.open("wb") as log:
             process = subprocess.Popen(
-                [*prefix, self.python, "-m", module, *options, *self.words],
+                [*prefix, self.python, "-m", *command],
                 cwd=directory,
                 env=environment,
                 stdin=subprocess.DEVNULL,
@@ -74,10 +79,10 @@ class Program:
             # torchrun's own traceback follows the worker's.
             text, *_ = output.read_text(errors="replace").partition("] failed (exitcode")
             last_lines = "\n".join(text.splitlines()[-30:])
-            raise LaunchError(f"{module} {ending}. The end of {output}:\n{last_lines}")
+            raise LaunchError(f"{command[0]} {ending}. The end of {output}:\n{last_lines}")
 
 
-def _build_environment(inherited: Mapping[str, str]) -> dict[str, str]:
+def build_environment(inherited: Mapping[str, str]) -> dict[str, str]:
     defaults = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0", "WANDB_MODE": "offline"}
     environment = {**defaults, **dict.fromkeys(PRIVATE, "1"), **inherited}
     # That directory lets torchvision import beside a CPU build of torch.
