@@ -30,7 +30,9 @@ OWN_STRINGS = {"_nonfinite", "_rebuilt", "_steps", "_total", "_step"}
 OWN_STRINGS |= {"_internal_study_name", "_internal_trial_id"}
 OWN_STRINGS |= {"_has_tensor_output", "_has_eval_loss", "_in_memory"}
 # What precedes the private attributes of shoal's own objects that another module defines.
-OWN_OBJECT = re.compile(r"(self|super\(\)|[Ff]leet|step|session|trainer|_loop|_worker_state)\.$")
+OWN_OBJECT = re.compile(
+    r"(self|super\(\)|[Ff]leet|step|session|strategy|trainer|_loop|_worker_state)\.$"
+)
 
 
 def list_defined(source):
@@ -94,6 +96,7 @@ def test_each_kind_of_use_is_found(line):
         "accelerate.accelerator",
         "hugging_face.collectives",
         "transformers.trainer",
+        "lightning.adapted",
         "lightning.loops",
         "lightning.strategy",
         "lightning.validation",

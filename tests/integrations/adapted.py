@@ -283,6 +283,7 @@ def train_as_hydra_does(case):
 
 def run_script(arguments):
     warnings.filterwarnings("ignore", ".*(many workers|LeafSpec|During .trainer.test|to overfit)")
+    warnings.filterwarnings("ignore", "torch.distributed.nn.functional.all_gather is deprecated")
     for argument in arguments[:-2] if CHECKPOINT else arguments:
         if "=" in argument:
             name, _, value = argument.partition("=")

@@ -1,63 +1,18 @@
 """Under ``--adapt transformers``, an unedited script has DDP's result at every size."""
 
-import contextlib
 import json
-import os
 import shlex
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from shoal.launcher.forking.client import ChildProcess, ForkServer
 from tests.integrations.support import assert_close
-from tests.launcher.supervised import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 SCRIPT = str(Path(__file__).with_name("unedited_trainer.py"))
-PRELOADED = str(Path(__file__).parents[1] / "frameworks" / "preloaded.py")
 LIBRARIES = ["transformers.trainer", "transformers.models.llama.modeling_llama"]
 ADAPT = ("--adapt", "transformers", "--workers", "2")
-
-
-@pytest.fixture(scope="module")
-def server():
-    with contextlib.closing(ForkServer()) as server:
-        yield server
-
-
-@pytest.fixture
-def run(tmp_path, server):
-    """Run ``shoal run`` in a folder, and return its output. Without --adapt, the script uses torch's DDP."""
-
-    def run(folder, *arguments, stop=None, exit_code=0, warnings=0):
-        directory = tmp_path / folder
-        directory.mkdir(exist_ok=True)
-        (directory / "stop").unlink(missing_ok=True)
-        if stop is not None:
-            (directory / "stop").write_text(str(stop))
-        words = ["run", "--no-report", *arguments]
-        environment = os.environ | {
-            "PYTHONHASHSEED": "0",
-            "SHOAL_TEST_ARGUMENTS": json.dumps(words),
-        }
-        environment.pop("PYTEST_CURRENT_TEST")  # A change would restart the server.
-        command = [sys.executable, PRELOADED, *LIBRARIES]
-        with contextlib.chdir(directory), open("output.txt", "wb") as log:
-            process = ChildProcess(command, environment, subprocess.DEVNULL, log.fileno())
-            server.start(process)
-        try:
-            until(lambda: process.poll() is not None, "the run's end", 200)
-        finally:
-            process.kill()
-        output = (directory / "output.txt").read_text()
-        assert process.poll() == exit_code, output
-        assert output.count("shoal warning") == warnings, output
-        return output
-
-    return run
 
 
 def read_result(directory):

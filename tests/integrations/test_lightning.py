@@ -814,6 +814,7 @@ def test_a_checkpoint_of_0_6_continues_in_shoals_order():
     assert_close(outcome(resumed)["weight"], outcome(expected)["weight"])
 
 
+@pytest.mark.filterwarnings("ignore:.*LeafSpec")  # torch warns when it copies the loaders' layout.
 def test_callbacks_can_be_copied_during_a_fit():
     class Copier(L.Callback):
         def on_train_epoch_end(self, trainer, module):

@@ -45,9 +45,6 @@ class Runs:
     def assert_equals_ddp(self, folder, case):
         own, ddp = self.read(folder, case), self.read("ddp", case)
         assert own.pop("files") == ddp.pop("files")
-        if case in UNDIVIDED.split():  # Under DDP, each rank then counts the whole test set.
-            for scores in (ddp["scores"], ddp["log"][-1]):
-                scores.update({name: scores[name] / 2 for name in ("metric", "sum", "gathered")})
         assert_close(own, ddp)
 
 

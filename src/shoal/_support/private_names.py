@@ -192,18 +192,21 @@ LIGHTNING = PrivateNames(
         "core:LightningModule": "_device_mesh",
         "loggers:CSVLogger": "_experiment _root_dir _save_dir _version",
         "loggers:TensorBoardLogger": "_experiment _root_dir _version",
-        "loops.evaluation_loop:_EvaluationLoop": "_data_fetcher _data_source _is_sequential _results",
+        "loops.evaluation_loop:_EvaluationLoop": "_combined_loader _data_fetcher _data_source "
+        "_is_sequential _results",
         "loops.fit_loop:_FitLoop": "_data_fetcher _data_source",
         "loops.training_epoch_loop:_TrainingEpochLoop": "_batches_that_stepped _results "
         "_broadcast_sigterm_tensor _num_ready_batches_reached _should_accumulate _should_check_val_fx",
         "strategies:DDPStrategy": "_checkpoint_io _ddp_comm_hook _ddp_comm_wrapper _ddp_kwargs "
-        "_model_averaging_period _precision_plugin",
+        "_model_averaging_period _precision_plugin _configure_launcher _accelerator _lightning_module "
+        "_model _optimizers _setup_model",
         "strategies.model_parallel:": "_materialize_distributed_module",
         "trainer:Trainer": "_accelerator_connector _checkpoint_connector _data_connector "
         "_logger_connector",
         "trainer.connectors.callback_connector:_CallbackConnector": "_default_root_dir",
         "trainer.connectors.checkpoint_connector:_CheckpointConnector": "_loaded_checkpoint",
         "trainer.connectors.data_connector:": "_resolve_overfit_batches",
+        "trainer.connectors.data_connector:_DataConnector": "_requires_distributed_sampler",
         "trainer.connectors.logger_connector:_LoggerConnector": "_callback_metrics",
         "trainer.connectors.logger_connector.result:_ResultMetric": "_computed",
         "utilities.data:": "_update_dataloader",

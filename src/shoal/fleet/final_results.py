@@ -142,7 +142,9 @@ class FinalResults:
                 "step": session.progress.step,
                 "samples": session.progress.cursor,
             }
-            if session.executor.sharded is not None and session.membership is not None:
+            # The script's end needs every member: for its shard, or for its share of a tool's test.
+            needs_members = session.executor.sharded is not None or worker_env.is_adapted
+            if needs_members and session.membership is not None:
                 row["holders"] = list(session.membership.names)  # only for the supervisor
             session.recorder.event({"kind": "finish", **row})
 

@@ -3,21 +3,25 @@
 from shoal.fleet.default_group.registration import (
     assuming_position,
     attach,
+    broadcast_weights,
     detach,
     init_process_group,
     install,
     outside_peers,
     read_backend,
+    read_position,
     read_start_workers,
 )
 
 __all__ = [
     "assuming_position",
     "attach",
+    "broadcast_weights",
     "detach",
     "init_process_group",
     "install",
     "outside_peers",
     "read_backend",
+    "read_position",
     "read_start_workers",
 ]

@@ -44,6 +44,7 @@ _COLLECTIVE_FUNCTIONS = (
         f"shoal.integrations.lightning.strategy:ShoalStrategy.{name}"
         for name in ("_gather", "broadcast", "all_gather")
     ),
+    "shoal.integrations.lightning.adapted:",
     *(f"torch.distributed.{name}:" for name in ("distributed_c10d", "c10d_logger")),
     "accelerate.utils.",
 )

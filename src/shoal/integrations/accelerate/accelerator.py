@@ -132,7 +132,7 @@ class Accelerator(FleetAccelerator):
                 "split_batches": (self.split_batches, 'Pass shoal={"batch_policy": "split:N"}.'),
             }
         )
-        self.processes = count_start_workers()
+        self.processes: int = count_start_workers()  # pyright: ignore[reportIncompatibleVariableOverride]
         redirect_functions(self)
         self._prepared = _Prepared()
         self._save_hooks: Mapping[int, Callable[..., None]] = {}

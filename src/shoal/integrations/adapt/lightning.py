@@ -33,7 +33,10 @@ def watch_trainers(package: Any) -> None:
 
         given = options.get("strategy", os.environ.get("PL_TRAINER_STRATEGY", "auto"))
         if not (unsupported := _name_unsupported(given)):
-            return create(trainer, *args, **_replace_options(package, given, options))
+            create(trainer, *args, **_replace_options(package, given, options))
+            if isinstance(trainer.strategy, package.strategies.DDPStrategy):
+                trainer.strategy.list_devices()
+            return
         # The advice needs the Trainer's directories. The strategy's library may not be usable here.
         kept = {k: options[k] for k in ("callbacks", "logger", "default_root_dir") if k in options}
         create(trainer, **kept, accelerator="cpu", strategy="auto", devices=1)
@@ -67,9 +70,23 @@ def _name_unsupported(strategy: Any) -> str:
     return "" if isinstance(strategy, ShoalStrategy) else name_unsupported_strategy(strategy)
 
 
+def _has_several_devices(options: dict[str, Any]) -> bool:
+    """Whether a Trainer's arguments ask for them. All workers must agree, so no GPUs are counted."""
+    import torch
+
+    devices = options.get("devices", "auto")
+    if (options.get("num_nodes") or 1) > 1:
+        return True
+    if devices in ("auto", "-1", -1):
+        return options.get("accelerator") != "cpu" and torch.cuda.is_available()
+    if isinstance(devices, str) and "," in devices:
+        devices = [index for index in devices.split(",") if index.strip()]
+    return (int(devices) if isinstance(devices, int | str) else len(devices)) > 1
+
+
 def _replace_options(package: Any, given: Any, options: dict[str, Any]) -> dict[str, Any]:
     """Return the Trainer's arguments with shoal's strategy, on one device."""
-    from shoal.integrations.lightning.strategy import adapt_strategy
+    from shoal.integrations.lightning.adapted import adapt_strategy
 
     plugins = options.get("plugins") or []
     plugins = list(plugins) if isinstance(plugins, Iterable) else [plugins]
@@ -79,7 +96,12 @@ def _replace_options(package: Any, given: Any, options: dict[str, Any]) -> dict[
             options = options | {"accelerator": given.accelerator}
     sync_norm = package.plugins.TorchSyncBatchNorm
     syncs_norm = options.get("sync_batchnorm") or any(type(one) is sync_norm for one in plugins)
-    strategy = adapt_strategy(given, syncs_norm=bool(syncs_norm), nodes=options.get("num_nodes", 1))
+    strategy = adapt_strategy(
+        given,
+        has_several_devices=_has_several_devices(options),
+        syncs_norm=bool(syncs_norm),
+        nodes=options.get("num_nodes", 1),
+    )
     replaced = (sync_norm, package.plugins.ClusterEnvironment)
     return options | {
         "strategy": strategy,

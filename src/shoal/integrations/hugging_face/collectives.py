@@ -31,7 +31,7 @@ from shoal._support.patches import Patch, list_active
 from shoal._support.torch_internals import tree_leaves
 from shoal.distributed.control.setup_client import releasing_turn
 from shoal.fleet import default_group
-from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.attributes import patching, read_own_attributes, reduce_as
 from shoal.integrations.shared.start import count_start_workers, read_start_rank, taking_turns
 from shoal.integrations.shared.workers import Workers, from_bytes, to_bytes
 
@@ -81,6 +81,12 @@ class Collectives:
         if self.workers is not None:
             return bool(self.workers.shares) and self.workers.can_gather
         return not self.is_local and count_start_workers() > 1
+
+    def count_processes(self) -> int:
+        """Count the workers that a collective would cover here."""
+        if self.workers is not None:
+            return self.workers.share_position[1]
+        return default_group.outside_peers().position()[1] if self.has_peers else 1
 
     @property
     def _is_in_whole_pass(self) -> bool:
@@ -198,15 +204,31 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
     """Accelerate's shared state keeps seeing one process, so it wraps and shards nothing.
 
     Attributes:
-        processes: what ``num_processes`` reports.
+        processes: what ``num_processes`` reports in place of the workers that a gather would cover.
     """
 
     device = accelerate.Accelerator.device
-    processes = 1
+    processes: int | None = None
+
+    def __copy__(self) -> FleetAccelerator:
+        twin = object.__new__(type(self))
+        vars(twin).update(vars(self))
+        return twin
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> FleetAccelerator:
+        memo[id(self)] = twin = object.__new__(type(self))
+        vars(twin).update(copy.deepcopy(read_own_attributes(self, ["workers"]), memo))
+        return twin
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """A trainer's is pickled as Accelerate's own, which loads without shoal."""
+        if type(self) is not FleetAccelerator:
+            return super().__reduce_ex__(protocol)
+        return reduce_as(accelerate.Accelerator, read_own_attributes(self, ["workers"]))
 
     @property
     def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self.processes
+        return self.processes or self.count_processes()
 
     @property
     def process_index(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]

@@ -17,7 +17,6 @@ from accelerate.state import AcceleratorState, PartialState
 
 from shoal._support.patches import Patch, list_active
 from shoal._support.worker_env import worker_env
-from shoal.fleet import default_group
 from shoal.integrations.hugging_face.collectives import find_collectives
 
 _RANKS = Patch(
@@ -46,11 +45,7 @@ def _read_local_rank() -> int:
 
 
 def _count_processes() -> int:
-    """Count the workers that a collective would cover here."""
-    peers = find_collectives()
-    if peers.workers is not None:
-        return peers.workers.share_position[1]
-    return default_group.outside_peers().position()[1] if peers.has_peers else 1
+    return find_collectives().count_processes()
 
 
 def _make_property(name: str, read: Callable[[], int]) -> property:

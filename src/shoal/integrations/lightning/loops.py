@@ -23,6 +23,7 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.integrations.lightning.extension import ExtendedLoop
 from shoal.integrations.lightning.metrics import (
     copy_totals,
     find_metrics,
@@ -89,7 +90,7 @@ def _set_count(tracker: Any, count: int) -> None:
     vars(tracker).update(dict.fromkeys(vars(tracker), count))
 
 
-class ElasticFitLoop(_FitLoop):
+class ElasticFitLoop(ExtendedLoop, _FitLoop):
     """Takes its epochs from the fleet. ``trainer_run`` is None if there is nothing to train on.
 
     Attributes:
@@ -108,9 +109,6 @@ class ElasticFitLoop(_FitLoop):
             self.last_fetcher = value
             value.prefetch_batches = 0  # The fetcher is not used, and must not consume a stream.
         super().__setattr__(name, value)
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> ElasticFitLoop:
-        return self  # It holds a fleet's connections.
 
     def run(self) -> None:
         run, loop = self.trainer_run, self.epoch_loop
@@ -144,7 +142,7 @@ class ElasticFitLoop(_FitLoop):
         loop.follow_fleet()
         unshard(run, self.trainer.optimizers)
         _ = self.done  # It logs why training has ended.
-        with run.fleet.long_operation():
+        with run.fleet.long_operation(), self.trainer.strategy.running_end_hooks():
             self.on_run_end()
 
     def setup_data(self) -> None:
@@ -220,7 +218,7 @@ class ElasticFitLoop(_FitLoop):
             metrics = synchronizing(
                 trainer.lightning_module, run.workers, loop.val_loop.metric_names
             )
-            with run.fleet.long_operation(), metrics:
+            with run.fleet.long_operation(), trainer.strategy.running_end_hooks(), metrics:
                 self.on_advance_end()
         loop.stop_if_asked()
 
@@ -250,7 +248,7 @@ class _BatchStart:
     is_open: bool = False
 
 
-class ElasticEpochLoop(_TrainingEpochLoop):
+class ElasticEpochLoop(ExtendedLoop, _TrainingEpochLoop):
     """Feeds the fleet's micro-batches to Lightning's ``advance``.
 
     Every full step advances ``batch_idx`` by ``accumulate_grad_batches``, on all workers alike, even

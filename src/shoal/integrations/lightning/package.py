@@ -15,6 +15,7 @@ _names.check()
 private_names.METRICS.check()
 
 if TYPE_CHECKING or not _is_standalone:
+    from lightning.fabric.plugins.environments.lightning import LightningEnvironment
     from lightning.fabric.utilities.seed import reset_seed
     from lightning.fabric.utilities.warnings import PossibleUserWarning
     from lightning.pytorch import Trainer, callbacks, loggers
@@ -22,13 +23,14 @@ if TYPE_CHECKING or not _is_standalone:
     from lightning.pytorch.loops.fit_loop import _FitLoop
     from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
     from lightning.pytorch.plugins import LayerSync, Precision
-    from lightning.pytorch.strategies import SingleDeviceStrategy
+    from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy, Strategy
     from lightning.pytorch.trainer.connectors.data_connector import _resolve_overfit_batches
     from lightning.pytorch.trainer.states import RunningStage
     from lightning.pytorch.utilities import CombinedLoader
     from lightning.pytorch.utilities.data import _update_dataloader
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
+    from lightning_fabric.plugins.environments.lightning import LightningEnvironment
     from lightning_fabric.utilities.seed import reset_seed
     from lightning_fabric.utilities.warnings import PossibleUserWarning
     from pytorch_lightning import Trainer, callbacks, loggers
@@ -36,7 +38,7 @@ else:
     from pytorch_lightning.loops.fit_loop import _FitLoop
     from pytorch_lightning.loops.training_epoch_loop import _TrainingEpochLoop
     from pytorch_lightning.plugins import LayerSync, Precision
-    from pytorch_lightning.strategies import SingleDeviceStrategy
+    from pytorch_lightning.strategies import DDPStrategy, SingleDeviceStrategy, Strategy
     from pytorch_lightning.trainer.connectors.data_connector import _resolve_overfit_batches
     from pytorch_lightning.trainer.states import RunningStage
     from pytorch_lightning.utilities import CombinedLoader
@@ -46,11 +48,14 @@ else:
 __all__ = [
     "PACKAGE",
     "CombinedLoader",
+    "DDPStrategy",
     "LayerSync",
+    "LightningEnvironment",
     "PossibleUserWarning",
     "Precision",
     "RunningStage",
     "SingleDeviceStrategy",
+    "Strategy",
     "Trainer",
     "_EvaluationLoop",
     "_FitLoop",

@@ -7,10 +7,9 @@ import logging
 import math
 import os
 import signal
-import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +33,7 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import list_fsdp_modules
 from shoal.fleet.step.batch_policy import Split, find_imposed_policy
+from shoal.integrations.lightning.collectives import REDUCTIONS, AllGather, is_called_by_lightning
 from shoal.integrations.lightning.logs import continue_csv
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
 from shoal.integrations.lightning.metrics import synchronizing
@@ -47,6 +47,7 @@ from shoal.integrations.lightning.package import (
     PACKAGE,
     LayerSync,
     SingleDeviceStrategy,
+    Strategy,
     Trainer,
     callbacks,
     loggers,
@@ -67,7 +68,7 @@ from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.sharding.model import create_mesh, shard_model, shard_optimizer
 from shoal.integrations.sharding.whole_state import accept_whole_weights, write_gathered
-from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.attributes import patching, read_own_attributes, reduce_as
 from shoal.integrations.shared.command import RunCommand
 from shoal.integrations.shared.manual_updates import needs_closure
 from shoal.integrations.shared.refusals import check_lightning_trainer
@@ -89,24 +90,21 @@ from shoal.integrations.shared.workers import Workers, from_bytes, to_bytes
 
 _log = logging.getLogger(__name__)
 
-_LOOPS = Patch(
-    "The classes of a Lightning trainer's fit, epoch and validation loops",
-    active="From `fit()` with a `ShoalStrategy` on",
-    purpose="The fleet decides the batches, the end of an epoch and who validates what.",
-)
 _SCALER = Patch(
     "The `scaler` of a Lightning precision plugin",
     active="From `fit()` with a `ShoalStrategy` and fp16 on",
     purpose="The fleet scales the loss, so that all workers skip the same steps.",
 )
-_REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
-    "sum": lambda rows: rows.sum(0),
-    "mean": lambda rows: rows.sum(0) / len(rows),
-    "avg": lambda rows: rows.sum(0) / len(rows),
-    "min": lambda rows: rows.amin(0),
-    "max": lambda rows: rows.amax(0),
-    "product": lambda rows: rows.prod(0),
-}
+# What a Trainer has given to any strategy.
+_STRATEGY_ATTRIBUTES = (
+    "_accelerator",
+    "_checkpoint_io",
+    "_precision_plugin",
+    "_lightning_module",
+    "_model",
+    "_optimizers",
+    "lr_scheduler_configs",
+)
 
 
 class ShoalStrategy(SingleDeviceStrategy):
@@ -176,20 +174,14 @@ class ShoalStrategy(SingleDeviceStrategy):
         others = ("self", "split_validation", "shard_layers", "options", "__class__", "others")
         listed = {k: v for k, v in locals().items() if k not in others and v is not None}
         super().__init__()
-        self.fleet: Fleet | None = None
         self.parallel_devices: list[torch.device] = []  # Lightning fills it in.
         self._options = listed | options
         self._split_validation = split_validation
-        self._workers: Workers | None = None
         self._shard_layers = shard_layers
-        self._until_teardown = ExitStack()
+        self._forget_run()
         self._scales_loss = False
-        self._evaluation = ExitStack()
-        self._loading: ExitStack | None = None
-        self._rank_loaders: RankLoaders | None = None
         self._replaces_ddp = False  # whether --adapt has found DDP named in the script
         self._is_size_hidden = False
-        self._is_evaluating = False
         self.is_loading = False
         self._loader_rank = 0
         self._loader_size: int | None = None
@@ -201,13 +193,46 @@ class ShoalStrategy(SingleDeviceStrategy):
         is_newcomer = not (is_first_worker() or ShoalStrategy._has_been_primary)
         vars(rank_zero_only)["rank"] = self.global_rank or int(is_newcomer)
 
+    def _forget_run(self) -> None:
+        """Set the attributes that belong to one call of ``fit()``."""
+        self.fleet: Fleet | None = None
+        self._workers: Workers | None = None
+        self._until_teardown = ExitStack()
+        self._evaluation = ExitStack()
+        self._loading: ExitStack | None = None
+        self._rank_loaders: RankLoaders | None = None
+        self._is_evaluating = False
+        self._is_in_end_hook = False
+
+    def __copy__(self) -> ShoalStrategy:
+        twin = object.__new__(type(self))
+        vars(twin).update(vars(self))
+        return twin
+
     def __deepcopy__(self, memo: dict[int, Any]) -> ShoalStrategy:
         """Share a running fleet with the copy of a callback that refers to the Trainer."""
         if self._workers is not None or worker_env.is_sharded_run:
             return self
-        memo[id(self)] = twin = copy.copy(self)
-        vars(twin).update(copy.deepcopy(vars(self), memo))
+        memo[id(self)] = twin = object.__new__(type(self))
+        twin._forget_run()
+        omitted = {*vars(twin), "_loop", "_state", "_signal_handlers"}
+        vars(twin).update(copy.deepcopy(read_own_attributes(self, omitted), memo))
         return twin
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Once it has trained, it is pickled as Lightning's own strategy, which loads without shoal."""
+        if not self._is_pickled_as_plain:
+            return super().__reduce_ex__(protocol)
+        plain = self._create_plain()
+        own = {name: vars(self)[name] for name in _STRATEGY_ATTRIBUTES}
+        return reduce_as(type(plain), plain.__getstate__() | own)
+
+    @property
+    def _is_pickled_as_plain(self) -> bool:
+        return self.fleet is not None or self._rank_loaders is not None
+
+    def _create_plain(self) -> Strategy:
+        return SingleDeviceStrategy(self.root_device)
 
     def __repr__(self) -> str:
         # Lightning shows this when it rejects a strategy of its other package.
@@ -232,11 +257,14 @@ class ShoalStrategy(SingleDeviceStrategy):
     def global_rank(self) -> int:
         """This worker's rank. In a loader hook it is the same on all workers, which need the same data."""
         self._reads.add("rank")
-        return self._loader_rank if self._loader_size else self._rank
+        return self._loader_rank if self._loader_size else self._read_rank()
 
     @global_rank.setter
     def global_rank(self, rank: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
         self._rank = rank
+
+    def _read_rank(self) -> int:
+        return self._rank
 
     @property
     def local_rank(self) -> int:
@@ -257,15 +285,24 @@ class ShoalStrategy(SingleDeviceStrategy):
 
         It is 1 in an evaluation whose batches all reach this worker, as ``all_gather`` is local there.
         """
-        workers = self._workers
         self._reads.add("size")
         if self._loader_size:
             return self._loader_size
         if self._is_size_hidden:
             self._is_size_hidden = False
             return 1
+        return self._count_workers()
+
+    @world_size.setter
+    def world_size(self, _: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Ignore the 1 that the base class assigns."""
+
+    def _count_workers(self) -> int:
+        workers = self._workers
+        if workers and worker_env.is_adapted and (self._is_evaluating or self._is_in_end_hook):
+            return workers.share_position[1]
         if self._is_evaluating:
-            is_in_share = workers and self._loop.val_loop.is_in_share and not worker_env.is_adapted
+            is_in_share = workers and self._loop.val_loop.is_in_share
             if not (is_in_share or (workers and workers.shares)):
                 return 1
         if workers is None or self.fleet is None:
@@ -275,14 +312,28 @@ class ShoalStrategy(SingleDeviceStrategy):
             return count_start_workers()
         return self.fleet.workers
 
-    @world_size.setter
-    def world_size(self, _: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """Ignore the 1 that the base class assigns."""
+    def validating(self) -> AbstractContextManager[None]:
+        """Enclose a validation. Lightning calls the script's first hooks before ``on_validation_start``."""
+        return patching(self, _is_evaluating=True) if worker_env.is_adapted else nullcontext()
+
+    @contextmanager
+    def running_end_hooks(self) -> Iterator[None]:
+        """Under ``--adapt``, let ``world_size`` and the collectives cover the workers that are present."""
+        assert self._workers is not None
+        is_together = worker_env.is_adapted and self._workers.can_gather
+        shares = True if is_together else self._workers.shares
+        with patching(self, _is_in_end_hook=True), self._workers.sharing(shares):
+            yield
+
+    @property
+    def _divides_data(self) -> bool:
+        """Whether Lightning's own samplers divide the data, as they do under DDP."""
+        return False
 
     def on_validation_start(self) -> None:
         self._is_evaluating = True
         # A sum over all workers would repeat the samples.
-        if worker_env.is_adapted and self._workers is None:
+        if worker_env.is_adapted and self._workers is None and not self._divides_data:
             self._evaluation.enter_context(default_group.assuming_position(0, 1))
 
     def on_validation_end(self) -> None:
@@ -321,9 +372,11 @@ class ShoalStrategy(SingleDeviceStrategy):
         trainer: Any = self.lightning_module.trainer
         if worker_env.is_adapted and (self._replaces_ddp or count_start_workers() > 1):
             self._set_up_distributed()
-        is_held = holds_batch(self._options)
         connector = trainer._data_connector
         self._patch(connector, prepare_data=partial(self._prepare_data, connector.prepare_data))
+        if self._divides_data:
+            return
+        is_held = holds_batch(self._options)
         if is_held:
             for name in ("limit_val_batches", "limit_test_batches"):
                 limit = getattr(trainer, name)
@@ -350,7 +403,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             check_sharded_options(trainer)
         _check_options(trainer)
         # The existing loops hold the Trainer's settings and data sources.
-        _extend(trainer.fit_loop, ElasticFitLoop)
+        ElasticFitLoop.extend(trainer.fit_loop)
         bar = trainer.progress_bar_callback
         self._progress_bar = bar if getattr(bar, "is_enabled", False) else None
         # Epoch-level metrics cover all workers without that option.
@@ -383,7 +436,7 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Wait only in the script's calls."""
-        if not _is_called_by_lightning():
+        if not is_called_by_lightning():
             self._gather_for_script(None, "barrier()")
             return
         if name == "post_setup" and self._reads == {"rank", "size"} and count_start_workers() > 1:
@@ -443,6 +496,8 @@ class ShoalStrategy(SingleDeviceStrategy):
 
         Under a held batch, the training loaders are instead those of DDP's rank 0.
         """
+        if self._divides_data:
+            return dataloader
         keep_shares(dataloader)
         if self._rank_loaders is not None and self._loading is not None:
             dataloader = self._rank_loaders.prepare(dataloader)
@@ -500,7 +555,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         if trainer.state.fn == "fit":
             fit_loop.trainer_run = None
             fit_loop.setup_data()
-        else:
+        elif not self._divides_data:
             self._until_teardown.enter_context(synchronizing(trainer.lightning_module, None))
         if (
             trainer.state.fn != "fit"
@@ -537,8 +592,8 @@ class ShoalStrategy(SingleDeviceStrategy):
             for callback in trainer.early_stopping_callbacks:
                 vars(trainer)["callbacks"].remove(callback)
         fit_loop.trainer_run = run
-        _extend(fit_loop.epoch_loop, ElasticEpochLoop)
-        _extend(fit_loop.epoch_loop.val_loop, ElasticValidationLoop)
+        ElasticEpochLoop.extend(fit_loop.epoch_loop)
+        ElasticValidationLoop.extend(fit_loop.epoch_loop.val_loop)
         fit_loop.epoch_loop.val_loop.attach(run, self._split_validation)
         self._loop: ElasticEpochLoop = fit_loop.epoch_loop
         self._loop.attach(run)
@@ -592,6 +647,9 @@ class ShoalStrategy(SingleDeviceStrategy):
         if run.is_at_start:
             self._state.repeat_start(run.files)
         self._workers = run.workers
+        if worker_env.is_adapted and run.is_at_start and run.workers.can_gather:
+            # All workers run the start hooks.
+            self._until_teardown.enter_context(run.workers.sharing(True))
         plugin = self.precision_plugin
         self._patch(plugin, backward=partial(self._backward, plugin.backward))
         if run.counter.planned_workers != planned:
@@ -734,7 +792,7 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the object of rank ``src``. Lightning's own calls are local: the run's state has those."""
-        if _is_called_by_lightning():
+        if is_called_by_lightning():
             is_in_epochs = self._workers is not None and self._workers.shares
             return self.reduce_boolean_decision(obj) if is_in_epochs and type(obj) is bool else obj
         values = dict(self._gather_for_script((self._rank, obj), "broadcast()"))
@@ -767,11 +825,13 @@ class ShoalStrategy(SingleDeviceStrategy):
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         if self._workers is None or not isinstance(tensor, Tensor):
             return tensor
+        if self._follows_primary and not is_called_by_lightning():
+            return self._take_from_primary(tensor)
         parts = self._workers.gather_shares(tensor.detach())
         if len(parts) == 1:
             return tensor
         name = str(getattr(reduce_op, "name", reduce_op or "sum")).lower()
-        return _REDUCTIONS[name](torch.stack(parts)).to(tensor.device)
+        return REDUCTIONS[name](torch.stack(parts)).to(tensor.device)
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         workers = self._workers
@@ -791,9 +851,26 @@ class ShoalStrategy(SingleDeviceStrategy):
                 "ShoalStrategy(split_validation=False)."
             )
         if not workers.shares:
-            return local
+            return self._take_from_primary(local) if self._follows_primary else local
         with torch.set_grad_enabled(sync_grads and torch.is_grad_enabled()):
-            return _AllGather.apply(tensor, workers)
+            return AllGather.apply(tensor, workers)
+
+    @property
+    def _follows_primary(self) -> bool:
+        """Whether every worker evaluates the whole set under ``--adapt``, and sees a world size of 1.
+
+        Only the primary is rank 0, so only its value is whole if the script takes a share by its rank.
+        """
+        workers = self._workers
+        if workers is None or not (worker_env.is_adapted and self._is_evaluating):
+            return False
+        return workers.step_together and not (workers.shares or self._loop.val_loop.is_in_share)
+
+    def _take_from_primary(self, tensor: Tensor) -> Tensor:
+        assert self._workers is not None
+        own = tensor.detach() if self.is_global_zero else None
+        first = self._workers.gather(own, call="a gather in an evaluation")[0]
+        return tensor if first is None or own is not None else first.to(tensor.device)
 
     # Files
 
@@ -855,57 +932,6 @@ class ShoalStrategy(SingleDeviceStrategy):
             return exists
         is_foreign = exists and not self._loop.trainer_run.files.has_created(Path(filepath))
         return is_foreign or str(filepath) in self._state.files
-
-
-def adapt_strategy(given: Any, *, syncs_norm: bool, nodes: int) -> Any:
-    """Return the strategy that ``--adapt`` uses in place of ``auto``, DDP or the script's ShoalStrategy."""
-    strategy: Any = given
-    if not isinstance(given, ShoalStrategy):
-        strategy = ShoalStrategy()
-        strategy._replaces_ddp = not isinstance(given, str) or given.lower() != "auto"
-    if syncs_norm:
-        strategy._options.setdefault("batch_norm", "sync")
-    # The script's number of nodes only divides the workers, for `trainer.num_devices`.
-    strategy.num_nodes = nodes if nodes and count_start_workers() % nodes == 0 else 1
-    return strategy
-
-
-class _AllGather(torch.autograd.Function):
-    """Stack the workers' tensors. Those of different lengths come as one row, without padding."""
-
-    @staticmethod
-    def forward(ctx: Any, tensor: Tensor, workers: Workers) -> Tensor:
-        names, parts = zip(*workers.gather((workers.name, tensor.detach())), strict=True)
-        ctx.workers = workers
-        ctx.shape = tensor.shape
-        ctx.start = sum(part.numel() for part in parts[: names.index(workers.name)])
-        is_even = all(part.shape == tensor.shape for part in parts)
-        return (torch.stack(parts) if is_even else torch.cat(parts)[None]).to(tensor.device)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        total = torch.stack(ctx.workers.gather(gradients[0].flatten())).sum(0)
-        own = total[ctx.start : ctx.start + math.prod(ctx.shape)]
-        return own.view(ctx.shape).to(gradients[0].device), None
-
-
-def _is_called_by_lightning() -> bool:
-    """Whether Lightning called the method that asks. A joiner does not make the same calls as its peers.
-
-    Lightning and the script call the same methods with the same arguments, so only the caller tells them
-    apart. Any other code counts as the script, whose calls warn or fail if a worker is missing.
-    """
-    frame = sys._getframe(1)
-    method = frame.f_code.co_name
-    while frame.f_code.co_name == method and frame.f_back:  # a subclass's override
-        frame = frame.f_back
-    return str(frame.f_globals.get("__name__")).startswith(f"{PACKAGE}.")
-
-
-def _extend(loop: object, kind: type) -> None:
-    """Give a loop shoal's subclass. It keeps the Trainer's settings, counters and data sources."""
-    if not isinstance(loop, kind):
-        _LOOPS.set(loop, "__class__", kind)
 
 
 def _require_all_ranks(run: TrainerRun) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from shoal.distributed.control.metric_names import name_metric
 from shoal.fleet.evaluation.metrics import MetricMerger
+from shoal.integrations.lightning.extension import ExtendedLoop
 from shoal.integrations.lightning.metrics import (
     find_metrics,
     merge_logged,
@@ -17,6 +19,7 @@ from shoal.integrations.lightning.metrics import (
 from shoal.integrations.lightning.package import PACKAGE, _EvaluationLoop
 from shoal.integrations.sharding.model import end_evaluation
 from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.loaders import count_batches
 from shoal.integrations.shared.run import TrainerRun
 from shoal.integrations.shared.workers import SharedPass
 
@@ -25,7 +28,7 @@ _CALLBACK_HOOKS = ("on_validation_batch_end", "on_validation_epoch_end")
 _MODULE_HOOKS = (*_CALLBACK_HOOKS, "on_validation_end", "on_train_epoch_end")
 
 
-class ElasticValidationLoop(_EvaluationLoop):
+class ElasticValidationLoop(ExtendedLoop, _EvaluationLoop):
     """The validation loop of ``fit()``. Logged values and torchmetrics cover the whole set.
 
     Attributes:
@@ -57,14 +60,31 @@ class ElasticValidationLoop(_EvaluationLoop):
         if not self.trainer.fit_loop.epoch_loop.is_accumulating:  # pyright: ignore
             self._trainer_run.zeroed.clear()  # Lightning has set the gradients to None.
         metrics = synchronizing(module, None, is_whole=lambda: not self.is_in_share)
-        with workers.sharing(False), metrics:
+        with workers.sharing(False), metrics, self.trainer.strategy.validating():  # pyright: ignore
             if self.trainer.sanity_checking:
                 return super().run()
             with workers.showing(workers.exchange_output_model()):
                 results = super().run()
+        self._trainer_run.note_first_evaluation(self._describe_ddp_difference())
         for scores in results:
             self._trainer_run.log_scores({name_metric(k, "val"): v for k, v in scores.items()})
         return results
+
+    def _describe_ddp_difference(self) -> str | None:
+        """Say what makes DDP's figures other than those of the whole set, if anything does."""
+        ranks = self._trainer_run.counter.planned_workers
+        logged = [item for item in self._results.values() if item.is_tensor and item.meta.on_epoch]
+        if unsynced := [item.meta.name for item in logged if not item.meta.sync.should]:
+            return (
+                f"whose {unsynced[0]!r} covers only rank 0's samples, since it lacks sync_dist=True"
+            )
+        loaders = [] if self._combined_loader is None else self._combined_loader.flattened
+        sizes = [count_batches(getattr(loader, "dataset", loader)) for loader in loaders]
+        if any(size < math.inf and size % ranks for size in sizes):
+            return "which repeats samples so that all ranks have equally many"
+        if not self._should_split():
+            return "where the script's hooks see only one rank's batches"
+        return None
 
     def reset(self) -> None:
         super().reset()

@@ -1,32 +1,98 @@
-"""Replace attributes of a framework's objects for the duration of a block."""
+"""Replace attributes of a framework's objects for the duration of a block.
+
+A script may pickle or copy such an object in a hook, as it can under DDP. The functions that an adapter
+has set are left out then, because they belong to this process's fleet.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import copyreg
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
 
 from shoal._support.patches import Patch
 
 _ATTRIBUTES = Patch(
-    "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics",
+    "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics, and the "
+    "entries of their classes in `copyreg.dispatch_table`",
     active="During one call of an adapter, at most until training ends",
-    purpose="The framework's own code then runs with the fleet's backward pass, ranks and gathers.",
+    purpose="The framework's own code then runs with the fleet's backward pass, ranks and gathers. "
+    "Pickles and copies get the original attributes.",
 )
+
+
+@dataclass(eq=False)
+class _Replacement:
+    """The ``functions`` that one block has set on ``owner``, and the values that it had ``before``."""
+
+    owner: object
+    functions: list[str]
+    before: dict[str, object]
+
+
+_replacements: list[_Replacement] = []  # oldest first
 
 
 @contextmanager
 def patching(obj: object, **attributes: object) -> Iterator[None]:
     """Set instance attributes for the duration of the block."""
     before = {name: vars(obj)[name] for name in attributes if name in vars(obj)}
+    functions = [name for name, value in attributes.items() if callable(value)]
+    replacement, kind = _Replacement(obj, functions, before), type(obj)
 
     def restore() -> None:
         for name in attributes:
             del vars(obj)[name]
         vars(obj).update(before)
+        if functions:
+            _replacements.remove(replacement)
+            _unregister_reducer(kind)
 
+    if functions:
+        _replacements.append(replacement)
+        # pickle and copy both ask this table, so the script's classes stay as they are.
+        copyreg.dispatch_table.setdefault(kind, _reduce_without_functions)
     vars(obj).update(attributes)
     undo = _ATTRIBUTES.track(restore)
     try:
         yield
     finally:
         undo()
+
+
+def read_own_attributes(obj: object, omitted: Collection[str] = ()) -> dict[str, Any]:
+    """Return an object's attributes as they are without the functions of :func:`patching`."""
+    attributes = _undo_functions(obj, vars(obj))
+    return {name: value for name, value in attributes.items() if name not in omitted}
+
+
+def reduce_as(kind: type, attributes: dict[str, Any]) -> tuple[Any, ...]:
+    """Return a result for ``__reduce_ex__`` that is loaded as an instance of another class."""
+    return object.__new__, (kind,), attributes
+
+
+def _undo_functions(obj: object, state: dict[str, Any]) -> dict[str, Any]:
+    state = dict(state)
+    for replacement in reversed([one for one in _replacements if one.owner is obj]):
+        for name in replacement.functions:
+            if name in state and name in replacement.before:
+                state[name] = replacement.before[name]
+            else:
+                state.pop(name, None)
+    return state
+
+
+def _reduce_without_functions(obj: Any) -> Any:
+    reduced = obj.__reduce_ex__(2)
+    has_attributes = isinstance(reduced, tuple) and reduced[2:] and isinstance(reduced[2], dict)
+    if not has_attributes:
+        return reduced
+    return (*reduced[:2], _undo_functions(obj, reduced[2]), *reduced[3:])
+
+
+def _unregister_reducer(kind: type) -> None:
+    is_needed = any(type(one.owner) is kind for one in _replacements)
+    if not is_needed and copyreg.dispatch_table.get(kind) is _reduce_without_functions:
+        del copyreg.dispatch_table[kind]

@@ -188,6 +188,7 @@ class TrainerRun:
         self._fleet_batches: int | None = None  # before the open step; see _note_fleet_batches
         self._received: Any = None
         self._saves_as_primary = True
+        self._has_evaluated = False
 
     @property
     def mode(self) -> BatchMode:
@@ -449,6 +450,17 @@ class TrainerRun:
         )
         self.interface.session.recorder.event({"kind": "note", "text": text})
 
+    def note_first_evaluation(self, difference: str | None) -> None:
+        """Call it after each evaluation. If its figures can differ from torchrun's, say once how."""
+        is_first, self._has_evaluated = not self._has_evaluated, True
+        has_ranks = self.mode.is_held and self.counter.planned_workers > 1
+        if is_first and difference and has_ranks and self.fleet.is_primary:
+            text = (
+                "An evaluation gives the figures of one process, at every size. They can differ from "
+                f"torchrun's, {difference}."
+            )
+            self.interface.session.recorder.event({"kind": "note", "text": text})
+
     def replan(self, create_schedulers: Callable[[], Iterable[Any]]) -> None:
         """Give the schedulers the lengths that follow from ``planned_workers``, after it has changed.
 
@@ -648,6 +660,7 @@ class TrainerRun:
             "order": None if self.order is None else asdict(self.order),
             "extra_steps": self.extra_steps,
             "zeroed": sorted(self.zeroed),
+            "has_evaluated": self._has_evaluated,
             "moment": self.files.mark_moment(),
             "trainer": pack(self._trainer.state_dict()),
             "checkpoint": self.run_save_hooks() if self.has_started else self._received,
@@ -678,6 +691,7 @@ class TrainerRun:
         self.order = None if order is None else SampleOrder(**order)
         self.extra_steps = state_dict.get("extra_steps", 0)
         self.zeroed = set(state_dict.get("zeroed", ()))
+        self._has_evaluated = state_dict.get("has_evaluated", False)
         self.files.load_moment(state_dict.get("moment"))
         self._trainer.load_state_dict(unpack(state_dict["trainer"]))
         # Up to 0.3, no hooks were run, and "trainer" held the callbacks' states.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import reduce
 from typing import Any, cast
@@ -13,6 +14,7 @@ from transformers.trainer_utils import EvalLoopOutput, EvalPrediction, denumpify
 
 from shoal._support.torch_internals import tree_map_only
 from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.loaders import count_batches
 from shoal.integrations.shared.workers import SharedPass
 
 # These packages keep nothing from one evaluation batch to the next, except TRL's `_metrics`.
@@ -27,6 +29,17 @@ def can_split(trainer: Any, split_validation: bool | None) -> bool:
         return split_validation
     methods = (trainer.compute_loss, trainer.prediction_step, trainer.evaluation_loop)
     return all(getattr(m, "__module__", "").startswith(_KNOWN_PACKAGES) for m in methods)
+
+
+def describe_ddp_difference(trainer: Any, loader: Any, ranks: int) -> str | None:
+    """Say what makes the figures of that many ranks other than those of one process, if anything does."""
+    counts_items = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
+    if counts_items and trainer.args.average_tokens_across_devices:
+        return "whose loss is scaled by the ranks' numbers of labels and by the world size"
+    samples = count_batches(getattr(loader, "dataset", loader))
+    if samples < math.inf and samples % (trainer.args.eval_batch_size * ranks):
+        return "which repeats samples to fill the ranks' last batches"
+    return None
 
 
 def evaluate_shares(

@@ -54,14 +54,18 @@ from shoal.integrations.sharding.model import (
 )
 from shoal.integrations.sharding.unsharding import unshard
 from shoal.integrations.sharding.whole_state import accept_whole_weights, write_unsharded
-from shoal.integrations.shared.attributes import patching
+from shoal.integrations.shared.attributes import patching, read_own_attributes, reduce_as
 from shoal.integrations.shared.models import check_unwrapped, join_modules
 from shoal.integrations.shared.refusals import check_trainer_loop, refuse
 from shoal.integrations.shared.run import TrainerRun, close_unless_sharded
 from shoal.integrations.shared.start import may_join_a_run
 from shoal.integrations.shared.workers import SharedPass
 from shoal.integrations.transformers.checkpoints import BestCheckpoint, limit_bucket
-from shoal.integrations.transformers.evaluation import can_split, evaluate_shares
+from shoal.integrations.transformers.evaluation import (
+    can_split,
+    describe_ddp_difference,
+    evaluate_shares,
+)
 from shoal.integrations.transformers.loss import LoggedLoss
 from shoal.integrations.transformers.order import TrainerOrder
 from shoal.integrations.transformers.state import AddedAttributes, TransformersState
@@ -78,6 +82,8 @@ _OLDEST_VERSION = (5, 6)
 _NEWEST_TESTED_VERSION = Version(private_names.TESTED_VERSIONS["transformers"]).release
 # Their `on_substep_end` only checks for an abort, so the number of its calls changes no result.
 _REPEATABLE_CALLBACKS = ("llamafactory.train.callbacks.LogCallback",)
+# They belong to one call of train(), and are left out of pickles and copies.
+_RUN_ATTRIBUTES = ("fleet", "_run", "_order", "_until_finished", "_trained_module")
 
 _CLASSES = Patch(
     "The classes of a Hugging Face trainer and of its accelerator",
@@ -134,8 +140,11 @@ def elastic(
     kind = cast(Any, type(trainer))
     if not isinstance(trainer, ShoalTrainer):
         # The subclass comes first, so that its overrides reach shoal's loop through super().
-        bases, namespace = (kind, ShoalTrainer), {"__module__": kind.__module__}
-        kind = ShoalTrainer if kind is Trainer else type(kind.__name__, bases, namespace)
+        bases, namespace = (
+            (kind, ShoalTrainer),
+            {"__module__": kind.__module__, "_plain_class": kind},
+        )
+        kind = type(kind.__name__, (ShoalTrainer,) if kind is Trainer else bases, namespace)
         _CLASSES.set(trainer, "__class__", kind)
     assert isinstance(trainer, ShoalTrainer)
     trainer._attach({"split_validation": split_validation, "shard_layers": shard_layers, **options})
@@ -160,6 +169,7 @@ class ShoalTrainer(Trainer):
     model_wrapped: Any
     optimizer: Any
     lr_scheduler: Any
+    _plain_class: type  # what elastic() has replaced
 
     def __init__(
         self,
@@ -187,12 +197,34 @@ class ShoalTrainer(Trainer):
         self._shard_layers: LayerClasses = self._options.pop("shard_layers", None)
         self._is_fleet_open = False
         self._evaluates_together = False
+        self._reports_present_size = False
         self._missing_checkpoint: str | None = None
         self._is_scheduler_planned = False
         _CLASSES.set(self.accelerator, "__class__", FleetAccelerator)
         redirect_functions(self.accelerator)
         claim_arguments(self.args)
         self._set_rank(self.args.process_index)
+
+    def __copy__(self) -> ShoalTrainer:
+        twin = object.__new__(type(self))
+        vars(twin).update(vars(self))
+        return twin
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> ShoalTrainer:
+        """The copy has no fleet, until it trains."""
+        memo[id(self)] = twin = object.__new__(type(self))
+        vars(twin).update(copy.deepcopy(read_own_attributes(self, _RUN_ATTRIBUTES), memo))
+        twin.fleet = None
+        twin._is_fleet_open = False
+        return twin
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """It is pickled as the trainer that the script has created, which loads without shoal."""
+        kind = vars(type(self)).get("_plain_class")
+        if kind is None:
+            attributes = read_own_attributes(self, _RUN_ATTRIBUTES)
+            return reduce_as(type(self), attributes | {"fleet": None, "_is_fleet_open": False})
+        return reduce_as(kind, read_own_attributes(self, (*_RUN_ATTRIBUTES, "_options")))
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train as ``Trainer`` does. A joining worker does not need ``resume_from_checkpoint``."""
@@ -285,6 +317,8 @@ class ShoalTrainer(Trainer):
         with patching(self, _is_fleet_open=True):
             self._run_epochs(self._epochs)
         unshard(run, [self.optimizer])
+        if worker_env.is_adapted:  # The script's gathers now cover the workers that are present.
+            self._set_size(run.workers.share_position[1])
         stack.enter_context(run.fleet.long_operation())
         best = self.state.best_model_checkpoint
         checkpoint = self._find_best_checkpoint()
@@ -395,7 +429,7 @@ class ShoalTrainer(Trainer):
                     self._run_step(step)
                 run.workers.follow()
                 if run.has_trained_epoch:
-                    with fleet.long_operation():
+                    with fleet.long_operation(), self._reporting_present_size():
                         self._call_event("on_epoch_end")
                     self._apply_trainer_control()
 
@@ -614,6 +648,25 @@ class ShoalTrainer(Trainer):
         vars(self.args.distributed_state).update(num_processes=max(1, processes))
 
     @contextmanager
+    def _reporting_present_size(self) -> Iterator[None]:
+        """Under ``--adapt``, let ``args.world_size`` count the workers that a gather covers."""
+        if not (worker_env.is_adapted and self._is_fleet_open):
+            yield
+            return
+        self._reports_present_size = True
+        self._update_size()
+        try:
+            yield
+        finally:
+            self._reports_present_size = False
+            self._update_size()
+
+    def _update_size(self) -> None:
+        run = self._run
+        is_present = self._reports_present_size
+        self._set_size(run.workers.share_position[1] if is_present else run.counter.processes)
+
+    @contextmanager
     def _as_primary(self) -> Iterator[None]:
         rank = self.args.process_index
         self._set_rank(0)
@@ -624,8 +677,7 @@ class ShoalTrainer(Trainer):
 
     def _update_rank(self) -> None:
         was_primary = self.state.is_world_process_zero
-        run = self._run
-        self._set_size(run.counter.processes)
+        self._update_size()
         self._set_rank(self._run.workers.rank)
         if self.state.is_world_process_zero and not was_primary and self.is_in_train:
             if checkpoint := self._find_best_checkpoint():
@@ -641,7 +693,9 @@ class ShoalTrainer(Trainer):
 
     def _begin_training(self) -> None:
         run = self._run
-        with run.workers.sharing(False), run.running_hooks(replay=not run.is_at_start):
+        # At the run's start all workers make this call. A new primary makes it alone.
+        is_together = worker_env.is_adapted and not run.has_started
+        with run.workers.sharing(is_together), run.running_hooks(replay=not run.is_at_start):
             self._call_event("on_train_begin")
 
     def _call_event(self, event: str) -> None:
@@ -708,6 +762,9 @@ class ShoalTrainer(Trainer):
             patching(self.args.distributed_state, num_processes=1),
         ):
             is_together = self._is_fleet_open and self._evaluates_together
+            if is_together:
+                ranks = self._run.counter.planned_workers
+                self._run.note_first_evaluation(describe_ddp_difference(self, dataloader, ranks))
             if is_together and can_split(self, self._split_validation):
                 shared = SharedPass(self._run.workers, dataloader)
                 if shared.is_split:
@@ -718,7 +775,7 @@ class ShoalTrainer(Trainer):
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         # A callback may call evaluate() on one worker only, so only the loop's own call is divided.
-        with patching(self, _evaluates_together=True):
+        with patching(self, _evaluates_together=True), self._reporting_present_size():
             scores = super()._evaluate(*args, **kwargs)
         if self._is_fleet_open:
             if self.args.save_strategy == "best" and self._run.workers.step_together:
