@@ -9,12 +9,12 @@ import contextvars
 import dataclasses
 import enum
 import functools
+import inspect
 import os
 import pickle
 import sys
 import time
-from collections import deque
-from collections.abc import Mapping
+from collections import UserDict, deque
 
 from shoal._support.import_watch import after_import
 
@@ -69,7 +69,8 @@ def copy_plain(value, levels=MOST_LEVELS):
     if levels:
         if isinstance(value, tuple) and hasattr(value, "_asdict"):
             value = value._asdict()
-        if isinstance(value, Mapping):
+        # Reading another mapping can raise, as OmegaConf's does for a missing value.
+        if isinstance(value, dict | UserDict):
             return {name_key(key): copy_plain(each, levels - 1) for key, each in value.items()}
         if isinstance(value, list | tuple | deque):
             return [copy_plain(each, levels - 1) for each in value]
@@ -90,7 +91,7 @@ def copy_tensor(tensor):
         tensor = tensor.flatten()[:: tensor.numel() // MOST_ELEMENTS + 1]
     if tensor.is_floating_point() and tensor.element_size() < 4:
         tensor = tensor.float()
-    return tensor.numpy().copy()
+    return tensor.numpy(force=True).copy()
 
 
 def copy_module(module):
@@ -147,7 +148,7 @@ def record_calls(owner, names, read_values):
         return call_and_record
 
     for name in names:
-        if name in vars(owner):
+        if inspect.isfunction(vars(owner).get(name)):
             setattr(owner, name, wrap(vars(owner)[name], name))
 
 
