@@ -26,7 +26,7 @@ def assert_same_files(job, reference):
     faults = [each for each in comparison.differences if not is_known_fault(each)]
     if job.mode is not Mode.ADAPTED and not job.framework.is_plain_loop:
         # The framework then has another accumulation than the reference, and saves settings and counters.
-        faults = filter(is_in_result, faults)
-    assert list(map(str, faults)) == []
+        faults = list(filter(is_in_result, faults))
+    assert not faults, "\n".join(map(str, faults))
     weights = [name for name in comparison.compared if name.endswith(WEIGHTS)]
     assert any("final" in name for name in weights) and len(weights) >= 3

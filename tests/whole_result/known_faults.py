@@ -1,4 +1,4 @@
-"""Faults that every run of a ``Trainer`` has. They are not accepted: remove each with its fix.
+"""Faults that are known. They are not accepted: remove each with its fix.
 
 The tests of frameworks and tools leave them out, so that they can compare everything else.
 """
@@ -6,6 +6,13 @@ The tests of frameworks and tools leave them out, so that they can compare every
 _LAST_KEYS = (
     ("distributed_state", "has_trainer"),  # shoal's flag is saved in training_args.bin.
     ("TrainerControl", "args", "should_training_stop"),  # It is false in the last checkpoint.
+    # Lightning's checkpoints count the attempt of a step that a failure has ended.
+    *(("optimizer", "step", span, "ready") for span in ("total", "current")),
+    *(
+        ("optimizer", "zero_grad", span, counter)
+        for span in ("total", "current")
+        for counter in ("ready", "started", "completed")
+    ),
 )
 
 
