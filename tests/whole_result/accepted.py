@@ -48,6 +48,7 @@ _DDP_RECORDS = {
     ("_setup_devices",),
     ("module", "attributes", "_is_accelerate_prepared"),
 }
+_RANK = re.compile(r"rank (\d+) of \d+")
 _LOG_DIRECTORY = ("TensorBoardCallback", "logging_dir")
 _RANDOM_STATE_FILE = re.compile(r"rng_state(_\d+)?\.pth|random_states_\d+\.pkl")
 
@@ -165,6 +166,13 @@ def _counts_hook(difference: Difference, hooks: re.Pattern[str]) -> bool:
     return is_count and is_row and bool(hooks.fullmatch(difference.row.get("hook", "")))
 
 
+def _differ_only_in_size(difference: Difference) -> bool:
+    theirs, ours = (
+        _RANK.fullmatch(str(each)) for each in (difference.reference, difference.actual)
+    )
+    return theirs is not None and ours is not None and theirs[1] == ours[1]
+
+
 def _is_evaluation_share(difference: Difference) -> bool:
     if "epoch_loop.val_loop.batch_progress" in difference.keys:
         return difference.kind is Kind.CHANGED
@@ -173,8 +181,12 @@ def _is_evaluation_share(difference: Difference) -> bool:
     is_trainer = (row.get("call"), row.get("hook")) == ("train", "callbacks.on_prediction_step")
     if not (is_lightning or is_trainer):
         return False
-    is_alone = difference.kind is Kind.CHANGED and difference.actual == "rank 0 of 1"
-    return is_alone or _counts_hook(difference, _EVALUATION_BATCH_HOOK)
+    if difference.kind is not Kind.CHANGED:
+        return _counts_hook(difference, _EVALUATION_BATCH_HOOK)
+    if _get_last_name(difference) == "torch.distributed":
+        return difference.actual == "rank 0 of 1"
+    # The framework keeps the worker's rank, so that only the primary writes.
+    return _differ_only_in_size(difference) and difference.actual.endswith(" of 1")
 
 
 def _is_evaluation_figure(difference: Difference) -> bool:
@@ -183,11 +195,8 @@ def _is_evaluation_figure(difference: Difference) -> bool:
 
 
 def _is_of_another_size(difference: Difference) -> bool:
-    if difference.keys[-1:] == ("torch.distributed",) and difference.kind is Kind.CHANGED:
-        their_rank, our_rank = (
-            str(each).partition(" of ")[0] for each in (difference.reference, difference.actual)
-        )
-        return their_rank == our_rank
+    if _differ_only_in_size(difference):
+        return True
     is_training = difference.row.get("stage", "train") == "train"
     return is_training and _counts_hook(difference, _TRAINING_BATCH_HOOK)
 
@@ -247,7 +256,7 @@ STREAM_END = Entry(
 )
 ANOTHER_SIZE = Entry(
     "Hooks at another size",
-    "A worker trains more or fewer batches, and torch.distributed counts the present workers.",
+    "A worker trains more or fewer batches, and a world size may count the present workers.",
     _is_of_another_size,
     option="another-size",
 )

@@ -263,7 +263,14 @@ def test_an_evaluations_figures_are_accepted_only_on_request_and_not_its_best_ep
 
 
 def build_hook(name, call="fit", stage="train", rank="rank 1 of 2"):
-    return {"hook": name, "call": call, "step": 4, "stage": stage, "torch.distributed": rank}
+    return {
+        "hook": name,
+        "call": call,
+        "step": 4,
+        "stage": stage,
+        "torch.distributed": rank,
+        "trainer": rank,
+    }
 
 
 START, STEP, END = (
@@ -284,6 +291,7 @@ TEST = build_hook("module.test_step", "test", "test")
         ([SAVE, END], [END], "missing"),
         ([TEST], [TEST, TEST], "doubled"),
         ([VALIDATION], [VALIDATION | {"torch.distributed": "rank 1 of 1"}], "different"),
+        ([VALIDATION], [VALIDATION | {"trainer": "rank 0 of 1"}], "different"),
     ],
 )
 def test_a_wrong_hook_is_found_on_its_rank(runs, reference, actual, kind):
@@ -327,7 +335,8 @@ EXAMPLES = {
     accepted.LOG_DIRECTORY: record_log_directory,
     accepted.SAVE_HOOKS: record_hooks([END], [SAVE, END]),
     accepted.EVALUATION_SHARES: record_hooks(
-        [VALIDATION], 2 * [VALIDATION | {"torch.distributed": "rank 0 of 1"}]
+        [VALIDATION],
+        2 * [VALIDATION | {"torch.distributed": "rank 0 of 1", "trainer": "rank 1 of 1"}],
     ),
     accepted.EVALUATION_FIGURES: write_values({"eval_loss": 0.5}, {"eval_loss": 0.7}),
     accepted.PARTIAL_MEANS: write_values({"loss_epoch": 0.5}, {"loss_epoch": 0.7}),

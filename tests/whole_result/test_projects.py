@@ -52,6 +52,12 @@ def test_the_recorder_has_each_ranks_steps_and_calls(framework, runs):
             assert values[0]["module"]["weights"]["layers.0.weight"].values.shape == (16, 8)
 
 
+@pytest.mark.parametrize("framework", ["lightning"], indirect=True)
+def test_the_whole_result_is_torchruns(runs):
+    comparison = compare_runs(*runs)
+    assert not comparison.differences, comparison.format_report()
+
+
 @pytest.mark.release_check
 def test_the_recorder_changes_no_file(framework, tmp_path):
     program = Program([SCRIPTS[framework]], INPUTS)
