@@ -98,9 +98,14 @@ def test_a_resume_at_another_size_equals_ddp(runs, case):
     runs.assert_equals_ddp(case, case)
 
 
-@pytest.mark.parametrize("folder", ["calm", "kills", "limited", "diloco"])
+@pytest.mark.parametrize("folder", ["kills", "limited", "diloco"])
 def test_no_warning_is_printed(runs, folder):
     assert runs.list_warnings(folder) == []
+
+
+def test_only_the_loader_that_is_not_divided_causes_a_warning(runs):
+    (warning,) = runs.list_warnings("calm")
+    assert "All 2 ranks draw the same batches from the sampler SequentialSampler" in warning
 
 
 @pytest.mark.parametrize("case", ["even", "even_sequential"])

@@ -144,6 +144,14 @@ class GlobalRandomState:
             self._numpy["state"]["key"] = self._numpy["state"]["key"].tolist()
         self._python = random.getstate()
 
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, GlobalRandomState):
+            return NotImplemented
+        # Another bit generator of NumPy's may hold arrays.
+        has_equal_numpy = self is other or repr(self._numpy) == repr(other._numpy)
+        is_equal = self._python == other._python and torch.equal(self._torch, other._torch)
+        return is_equal and has_equal_numpy
+
     def restore(self) -> None:
         torch.default_generator.set_state(self._torch)
         np.random.set_state(self._numpy)

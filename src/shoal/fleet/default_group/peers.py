@@ -112,6 +112,14 @@ class SetupPeers:
             warn_about_missing(call, len(found), size)
         return [found[0] if part is None else next(payloads) for part in parts]
 
+    def gather_present(self, call: str, payload: bytes) -> list[bytes | None]:
+        """Like :meth:`gather`, but with None and no warning for a rank that has not made this call."""
+        if self._gather is None:
+            return [payload] * self._position[1]
+        label = _label(call, b"")
+        parts = self._gather(label + payload)
+        return [part[len(label) :] if part and part.startswith(label) else None for part in parts]
+
     def sum(self, call: str, tensor: Tensor) -> None:
         return None
 

@@ -9,14 +9,13 @@ from __future__ import annotations
 import copy
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence, Sized
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Generator, Iterator, Sequence, Sized
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import islice
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.utils.data import (
     BatchSampler,
     ConcatDataset,
@@ -27,22 +26,28 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from shoal._support.rank_reads import Places, watch_reads
 from shoal.data.fingerprint import fingerprint_dataset
-from shoal.data.loaders import GENERATORS, copy_sampler, count_ranks, is_permutation
+from shoal.data.loaders import GENERATORS, count_ranks, is_permutation
 from shoal.data.randomness import GlobalRandomState
-from shoal.fleet.default_group.backend import ElasticDefaultGroup
-from shoal.fleet.default_group.registration import StartupReads
 from shoal.integrations.lightning.package import (
     CombinedLoader,
+    DistributedSamplerWrapper,
     RunningStage,
     _resolve_overfit_batches,
     _update_dataloader,
 )
-from shoal.integrations.shared.attributes import patching
+from shoal.integrations.lightning.set_epoch import postpone_calls, repeat_calls
 from shoal.integrations.shared.loaders import count_batches
+from shoal.integrations.shared.rank_generators import (
+    EpochGenerators,
+    RankGenerators,
+    State,
+    read_state,
+)
+from shoal.integrations.shared.rank_samplers import AsRank, RankSamplers, assign_rank, list_layers
 from shoal.integrations.shared.sample_order import (
-    AsRank,
+    Batches,
+    Division,
     RankBatches,
     SampleOrder,
     replace_batch_sampler,
@@ -77,6 +82,22 @@ class _InjectedSampler(DistributedSampler[Any]):
         super().set_epoch(epoch)
         _set_epoch(self.sampler, epoch)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as the sampler that DDP has here, so that a loader loads without shoal."""
+        kind = DistributedSampler if self.sampler is None else DistributedSamplerWrapper
+        arguments = self.dataset, self.num_replicas, self.rank, self.shuffle, self.seed
+        return kind, arguments, {"epoch": self.epoch}
+
+    def __copy__(self) -> _InjectedSampler:
+        other = object.__new__(_InjectedSampler)
+        vars(other).update(vars(self))
+        return other
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _InjectedSampler:
+        memo[id(self)] = other = copy.copy(self)
+        vars(other).update(copy.deepcopy(vars(self), memo))
+        return other
+
 
 def _read_seed() -> int:
     return int(os.environ.get("PL_GLOBAL_SEED", "0"))
@@ -97,50 +118,24 @@ def _set_epoch(sampler: Any, epoch: int) -> None:
         set_epoch(epoch)
 
 
-def _list_layers(sampler: Any) -> list[Any]:
-    """Return a sampler and those that it wraps."""
-    layers = []
-    while hasattr(sampler, "__dict__") and not any(sampler is layer for layer in layers):
-        layers.append(sampler)
-        sampler = vars(sampler).get("sampler")
-    return layers
+def _set_inner_epoch(batches: Any, epoch: int) -> None:
+    """Lightning does not tell a batch sampler itself."""
+    _set_epoch(getattr(batches, "sampler", None), epoch)
 
 
 def _find_index_sampler(loader: DataLoader[Any]) -> Any:
     return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
 
 
-def _assign_rank(sampler: Any, rank: int) -> Any:
-    for layer in _list_layers(sampler):
-        if count_ranks(layer) > 1:
-            layer.rank = rank
-    return sampler
+def _find_told_sampler(loader: DataLoader[Any]) -> Any:
+    """Return the sampler whose ``set_epoch`` Lightning calls."""
+    return getattr(loader.batch_sampler, "sampler", loader.sampler)
 
 
 def _combine(loaders: Any) -> Any:
     """Return a ``CombinedLoader`` that can be changed without changing the script's."""
     is_combined = isinstance(loaders, CombinedLoader)
     return copy.copy(loaders) if is_combined else CombinedLoader(loaders, "max_size_cycle")
-
-
-@contextmanager
-def watching_ranks() -> Iterator[Places]:
-    """Note where the block reads its rank from ``torch.distributed`` or the environment."""
-    reads = StartupReads()
-    reads.places.clear()
-    with ExitStack() as stack:
-        stack.callback(watch_reads(reads.places))
-        if isinstance(group := dist.group.WORLD, ElasticDefaultGroup):
-            stack.enter_context(patching(group, on_read=reads.record_call))
-        yield reads.places
-
-
-def has_read_rank(places: Places, loaders: Any) -> bool:
-    """A plain ``DistributedSampler`` does not count, because its rank can be changed afterwards."""
-    indexed = filter(_is_map_style, _combine(loaders).flattened)
-    layers = (layer for loader in indexed for layer in _list_layers(_find_index_sampler(loader)))
-    plain = {id(layer) for layer in layers if type(layer) is DistributedSampler}
-    return any(what == "rank" and owners - plain for (what, _), owners in places.items())
 
 
 class WholeOrder:
@@ -155,6 +150,8 @@ class WholeOrder:
     def __init__(self, trainer: Any, loader: DataLoader[Any], *, is_ddp: bool) -> None:
         self._loader = loader
         self._shuffles = not trainer.overfit_batches
+        self.generators = RankGenerators()
+        self.loaded_states: list[State] = []
         sampler: Any = loader.sampler
         self._can_arrange = (
             _gets_sampler(trainer, loader)
@@ -197,7 +194,10 @@ class RankLoaders:
         self._is_ddp = is_ddp
         self._others: list[Any] = []
         self._batch_size: int | None = None
+        self._samplers: list[RankSamplers | None] = []
         self.seed = _read_seed()
+        self.generators = RankGenerators()
+        self.loaded_states: list[State] = []
 
     def load(self, call_hook: CallHook) -> Any:
         """Return the hook's loaders for rank 0, which runs last, so that the script keeps its objects."""
@@ -205,15 +205,20 @@ class RankLoaders:
         attributes: dict[str, Any] = getattr(owner, "__dict__", {})
         before, random_state = dict(attributes), GlobalRandomState()
         self._others = []
+        self._samplers = []
+        self.loaded_states = []
         rank = self._ranks - 1
         loaders, has_read = call_hook(rank, self._ranks)
         while has_read and rank:
+            self.loaded_states.insert(0, read_state())
             self._others.insert(0, self._prepare_all(loaders, rank))
             attributes.clear()  # Under DDP, each rank's hook starts from the same state.
             attributes.update(before)
             random_state.restore()
             rank -= 1
             loaders, _ = call_hook(rank, self._ranks)
+        if self._others:
+            self.loaded_states.insert(0, read_state())
         return loaders
 
     def _prepare_all(self, loaders: Any, rank: int) -> Any:
@@ -234,27 +239,42 @@ class RankLoaders:
     def arrange(self, order: SampleOrder, accumulation: int) -> DataLoader[Any]:
         first = self._trainer.fit_loop.last_fetcher.combined_loader
         made = [first, *self._others]
-        for combined in made:
-            for loader in filter(_is_map_style, combined.flattened):
-                for layer in _list_layers(_find_index_sampler(loader)):
-                    if isinstance(layer, _InjectedSampler):
-                        layer.seed = order.seed
+        if not self._samplers:  # They keep their state if a stored order arranges them again.
+            columns = zip(*(combined.flattened for combined in made), strict=True)
+            self._samplers = [self._create_samplers(column) for column in columns]
+        for loader in filter(_is_map_style, first.flattened):
+            for layer in list_layers(_find_index_sampler(loader)):
+                if isinstance(layer, _InjectedSampler):
+                    layer.seed = order.seed
         loaders = [combined.iterables for combined in made]
-        if not (_is_map_style(loaders[0]) and loaders[0].batch_sampler is not None):
+        samplers = self._samplers[0]
+        if samplers is None or getattr(loaders[0], "batch_sampler", None) is None:
             length = self._trainer.fit_loop.loaded_batches
-            stream = _RankStream(made, self._ranks, accumulation, self._as_rank, length=length)
+            passes = _RankPasses(made, self._samplers, self._ranks, self._as_rank, self.generators)
+            stream = _StepStream(passes, accumulation, length)
             return DataLoader(stream, batch_size=None, collate_fn=_unchanged)
         dataset, offsets = _join_datasets([loader.dataset for loader in loaders])
-        samplers = [loader.batch_sampler for loader in loaders]
-        batches = _RankSamplers(
-            samplers, self._ranks, accumulation, self._as_rank, first.limits[0], offsets, dataset
-        )
+        division = _LightningDivision(first.limits[0], offsets, self.generators)
+        batches = RankBatches(loaders[0], samplers, division, self.generators, accumulation)
         # A step is a number of batches, even if a reload changes their size.
         self._batch_size = self._batch_size or batches.batch_size or self._estimate_size(loaders[0])
         batches.batch_size = self._batch_size
         arranged = replace_batch_sampler(loaders[0], batches)
         vars(arranged)["dataset"] = dataset
         return arranged
+
+    def _create_samplers(self, loaders: Sequence[Any]) -> RankSamplers | None:
+        """Return the ranks' samplers of one loader, or None if it has none."""
+        first = loaders[0]
+        if not _is_map_style(first):
+            return None
+        made = [_find_index_sampler(loader) for loader in loaders]
+        samplers = RankSamplers(made, self._ranks, first.dataset, self._as_rank)
+        told = _find_told_sampler(first)
+        postpone_calls(told.sampler if isinstance(told, _InjectedSampler) else told, samplers)
+        if first.batch_sampler is not None:
+            repeat_calls(samplers, self.generators)
+        return samplers
 
     def _estimate_size(self, loader: Any) -> int:
         """Return a batch's usual size, or 1 if the data or its batches have no length."""
@@ -280,94 +300,113 @@ def _join_datasets(datasets: Sequence[Any]) -> tuple[Any, list[int]]:
     return joined, [0, *joined.cumulative_sizes[:-1]]
 
 
-class _RankSamplers(RankBatches):
-    """The first ``limit`` batches of each rank.
+class _LightningDivision(Division):
+    """A rank takes the first ``limit`` batches of its sampler.
 
     Args:
-        samplers: each rank's batch sampler, or one that is copied for the other ranks in each epoch.
         offsets: added to each rank's indices. Empty if all have the same data set.
-        dataset: what a copy of a sampler shares with it.
+    """
+
+    def __init__(self, limit: float, offsets: Sequence[int], generators: RankGenerators) -> None:
+        self.limit = None if limit == math.inf else int(limit)
+        self._offsets = offsets
+        self._generators = generators
+
+    def set_epoch(self, batches: Any, epoch: int) -> None:
+        _set_inner_epoch(batches, epoch)
+
+    def count(self, batches: Any, rank: int) -> int:
+        if self.limit is None:
+            raise TypeError("The batch sampler has no length.")
+        return min(self.limit, len(batches))
+
+    def take_share(self, batches: Batches, rank: int) -> Batches:
+        if not self._offsets:
+            return batches
+        return [[self._offsets[rank] + index for index in batch] for batch in batches]
+
+    def open_generators(self, samplers: RankSamplers, found: EpochGenerators) -> EpochGenerators:
+        """A run that 0.7 began keeps its rule: with torch's own samplers, the ranks draw in turn."""
+        if not self._generators.is_empty:
+            return found
+        layers = list_layers(samplers.samplers[0])
+        is_torchs = all(type(layer).__module__.startswith("torch.") for layer in layers)
+        return EpochGenerators([]) if is_torchs else found
+
+
+class _RankPasses:
+    """Each rank's pass over a stream or over several loaders, whose batches have no indices.
+
+    Args:
+        made: each rank's ``CombinedLoader``, or one that is copied for the other ranks in each epoch.
+        samplers: the ranks' samplers of each of its loaders.
     """
 
     def __init__(
         self,
-        samplers: Sequence[Any],
+        made: Sequence[Any],
+        samplers: Sequence[RankSamplers | None],
         ranks: int,
-        accumulation: int,
         as_rank: AsRank,
-        limit: float,
-        offsets: Sequence[int],
-        dataset: Any,
+        generators: RankGenerators,
     ) -> None:
-        super().__init__(samplers, accumulation, as_rank)
         self.ranks = ranks
-        self._limit = None if limit == math.inf else int(limit)
-        self._offsets = offsets
-        self._dataset = dataset
-        self._attributes = self._read_attributes()
+        self._made = made
+        self._samplers = samplers
+        self._as_rank = as_rank
+        self._generators = generators
 
-    def set_epoch(self, epoch: int) -> None:
-        """Lightning does not tell a batch sampler itself."""
-        self.epoch = epoch
-        for batches in self.samplers:
-            _set_epoch(getattr(batches, "sampler", None), epoch)
+    def read(self, epoch: int, count: int) -> Generator[list[Batches]]:
+        """Yield the next ``count`` batches of each rank, without end."""
+        generators = EpochGenerators([])  # In a run that 0.7 began, the ranks draw in turn.
+        if not self._generators.is_empty:
+            generators = self._generators.open(epoch)
+            # A worker may read beyond the run's last step, so the next epoch cannot continue from here.
+            self._generators.close(epoch, continues=False)
+        for loader, samplers in zip(self._made[0].flattened, self._samplers, strict=True):
+            if samplers is not None:
+                has_batches = loader.batch_sampler is not None
+                tell = _set_inner_epoch if has_batches else _set_epoch
+                samplers.run(partial(tell, epoch=epoch), generators)
+        with ExitStack() as stack:
+            own = [
+                None if one is None else stack.enter_context(one.using_all())
+                for one in self._samplers
+            ]
+            passes = [self._read(self._select(rank, own)) for rank in range(self.ranks)]
+            while True:
+                shares = []
+                for rank, batches in enumerate(passes):
+                    with self._as_rank(rank, self.ranks), generators.using(rank):
+                        shares.append(list(islice(batches, count)))
+                yield shares
 
-    def _count_batches(self, rank: int) -> int:
-        if self._limit is None:
-            raise TypeError("The batch sampler has no length.")
-        with self._as_rank(rank, self.ranks):
-            return min(self._limit, len(self.samplers[rank % len(self.samplers)]))
+    @staticmethod
+    def _read(combined: Any) -> Iterator[Any]:
+        try:
+            yield from (batch for batch, _, _ in combined)
+        finally:
+            combined.reset()  # This ends the loaders' processes.
 
-    def _read_attributes(self) -> list[dict[str, Any]]:
-        return [dict(vars(layer)) for layer in _list_layers(self.samplers[0])]
-
-    def _share_assignments(self) -> None:
-        """The script can reach only rank 0's sampler. Under DDP it would have changed each rank's."""
-        for other in self.samplers[1:]:
-            rows = zip(_list_layers(other), self._attributes, self._read_attributes(), strict=False)
-            for layer, old, new in rows:
-                vars(layer).update({k: v for k, v in new.items() if v is not old.get(k)})
-
-    def _select(self, rank: int) -> Any:
-        if len(self.samplers) > 1:
-            return self.samplers[rank]
-        return _assign_rank(
-            copy_sampler(self.samplers[0], self._dataset) if rank else self.samplers[0], rank
-        )
-
-    def _draw_shares(self) -> list[list[Any]]:
-        self._share_assignments()
-        # A script that leaves torch's random sampler to every rank relies on their different seeds.
-        layers = _list_layers(self.samplers[0])
-        is_independent = all(type(layer).__module__.startswith("torch.") for layer in layers)
-        start, shares = GlobalRandomState(), []
-        for rank in reversed(range(self.ranks)):  # Copies are made before the original advances.
-            if not is_independent:
-                start.restore()
-            with self._as_rank(rank, self.ranks):
-                share = list(islice(self._select(rank), self._limit))
-            if self._offsets:
-                share = [[self._offsets[rank] + index for index in batch] for batch in share]
-            shares.insert(0, share)
-        self._attributes = self._read_attributes()
-        return shares
+    def _select(self, rank: int, samplers: Sequence[Sequence[Any] | None]) -> Any:
+        first = self._made[0]
+        combined = copy.copy(self._made[rank % len(self._made)])
+        combined.limits = first.limits
+        rows = zip(combined.flattened, first.flattened, samplers, strict=True)
+        combined.flattened = [_copy_loader(*row, rank) for row in rows]
+        return combined
 
 
-class _RankStream(IterableDataset[Any]):
-    """The batches of all ranks, in the order of :class:`RankBatches`, for streams and several loaders.
+class _StepStream(IterableDataset[Any]):
+    """The batches of :class:`_RankPasses`, in the order of :class:`RankBatches`.
 
     Args:
-        made: each rank's ``CombinedLoader``, or one that is copied for the other ranks in each epoch.
         length: the batches of one rank.
     """
 
-    def __init__(
-        self, made: Sequence[Any], ranks: int, accumulation: int, as_rank: AsRank, *, length: float
-    ) -> None:
-        self._made = made
-        self._ranks = ranks
+    def __init__(self, passes: _RankPasses, accumulation: int, length: float) -> None:
+        self._passes = passes
         self._accumulation = accumulation
-        self._as_rank = as_rank
         self._length = length
         self.epoch = 0
 
@@ -377,56 +416,35 @@ class _RankStream(IterableDataset[Any]):
     def __len__(self) -> int:
         if self._length == math.inf:
             raise TypeError("The stream has no length.")
-        return self._ranks * int(self._length)
+        return self._passes.ranks * int(self._length)
 
     def __iter__(self) -> Iterator[Any]:
-        passes = [self._read(self._select(rank)) for rank in range(self._ranks)]
-        while True:
-            shares = []
-            for rank, batches in enumerate(passes):
-                with self._as_rank(rank, self._ranks):
-                    shares.append(list(islice(batches, self._accumulation)))
-            count = min(map(len, shares))
-            for share in shares:
-                yield from share[:count]
-            if count < self._accumulation:
-                return
+        with closing(self._passes.read(self.epoch, self._accumulation)) as steps:
+            for shares in steps:
+                count = min(map(len, shares))
+                for share in shares:
+                    yield from share[:count]
+                if count < self._accumulation:
+                    return
 
-    @staticmethod
-    def _read(combined: Any) -> Iterator[Any]:
-        try:
-            yield from (batch for batch, _, _ in combined)
-        finally:
-            combined.reset()  # This ends the loaders' processes.
 
-    def _select(self, rank: int) -> Any:
-        first = self._made[0]
-        combined = copy.copy(self._made[rank % len(self._made)])
-        combined.limits = first.limits
-        pairs = zip(combined.flattened, first.flattened, strict=True)
-        combined.flattened = [self._copy_loader(own, model, rank) for own, model in pairs]
-        return combined
-
-    def _copy_loader(self, loader: Any, first: Any, rank: int) -> Any:
-        """Return a loader that can run beside those of the other ranks. ``first`` is rank 0's."""
-        if not isinstance(loader, DataLoader):
-            return loader
-        other = copy.copy(loader)
-        attributes = vars(other)
-        attributes["_iterator"] = None
-        if isinstance(seeding := first.worker_init_fn, partial) and "rank" in seeding.keywords:
-            is_lightnings = seeding.func.__name__ == "pl_worker_init_function"
-            if is_lightnings:
-                attributes["worker_init_fn"] = partial(seeding, rank=rank)
-        if loader is first and isinstance(loader.dataset, IterableDataset):
-            dataset = _copy_stream(loader.dataset) if rank else loader.dataset
-            attributes["dataset"] = _assign_rank(dataset, rank)
-        elif loader is first:
-            sampler = _find_index_sampler(loader)
-            sampler = _assign_rank(copy_sampler(sampler, loader.dataset) if rank else sampler, rank)
-            attributes["sampler" if loader.batch_sampler is None else "batch_sampler"] = sampler
-        _set_epoch(getattr(other.batch_sampler, "sampler", other.sampler), self.epoch)
-        return other
+def _copy_loader(loader: Any, first: Any, samplers: Sequence[Any] | None, rank: int) -> Any:
+    """Return a loader that can run beside those of the other ranks. ``first`` is rank 0's."""
+    if not isinstance(loader, DataLoader):
+        return loader
+    other = copy.copy(loader)
+    attributes = vars(other)
+    attributes["_iterator"] = None
+    if isinstance(seeding := first.worker_init_fn, partial) and "rank" in seeding.keywords:
+        is_lightnings = seeding.func.__name__ == "pl_worker_init_function"
+        if is_lightnings:
+            attributes["worker_init_fn"] = partial(seeding, rank=rank)
+    if samplers is not None:
+        attributes["sampler" if loader.batch_sampler is None else "batch_sampler"] = samplers[rank]
+    elif loader is first:
+        dataset = _copy_stream(loader.dataset) if rank else loader.dataset
+        attributes["dataset"] = assign_rank(dataset, rank)
+    return other
 
 
 def _copy_stream(stream: Any) -> Any:

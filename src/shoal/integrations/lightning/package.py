@@ -16,6 +16,7 @@ private_names.METRICS.check()
 
 if TYPE_CHECKING or not _is_standalone:
     from lightning.fabric.plugins.environments.lightning import LightningEnvironment
+    from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning.fabric.utilities.seed import reset_seed
     from lightning.fabric.utilities.warnings import PossibleUserWarning
     from lightning.pytorch import Trainer, callbacks, loggers
@@ -31,6 +32,7 @@ if TYPE_CHECKING or not _is_standalone:
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
     from lightning_fabric.plugins.environments.lightning import LightningEnvironment
+    from lightning_fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning_fabric.utilities.seed import reset_seed
     from lightning_fabric.utilities.warnings import PossibleUserWarning
     from pytorch_lightning import Trainer, callbacks, loggers
@@ -49,6 +51,7 @@ __all__ = [
     "PACKAGE",
     "CombinedLoader",
     "DDPStrategy",
+    "DistributedSamplerWrapper",
     "LayerSync",
     "LightningEnvironment",
     "PossibleUserWarning",

@@ -34,15 +34,11 @@ from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import list_fsdp_modules
 from shoal.fleet.step.batch_policy import Split, find_imposed_policy
 from shoal.integrations.lightning.collectives import REDUCTIONS, AllGather, is_called_by_lightning
+from shoal.integrations.lightning.loader_hooks import has_read_rank, watching_ranks
 from shoal.integrations.lightning.logs import continue_csv
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
 from shoal.integrations.lightning.metrics import synchronizing
-from shoal.integrations.lightning.order import (
-    RankLoaders,
-    WholeOrder,
-    has_read_rank,
-    watching_ranks,
-)
+from shoal.integrations.lightning.order import RankLoaders, WholeOrder
 from shoal.integrations.lightning.package import (
     PACKAGE,
     LayerSync,
@@ -71,12 +67,12 @@ from shoal.integrations.sharding.whole_state import accept_whole_weights, write_
 from shoal.integrations.shared.attributes import patching, read_own_attributes, reduce_as
 from shoal.integrations.shared.command import RunCommand
 from shoal.integrations.shared.manual_updates import needs_closure
+from shoal.integrations.shared.rank_samplers import acting_as_rank
 from shoal.integrations.shared.refusals import check_lightning_trainer
 from shoal.integrations.shared.run import TrainerRun, close_unless_sharded, holds_batch
 from shoal.integrations.shared.sample_order import (
     FrameworkOrder,
     SampleOrder,
-    acting_as_rank,
     can_split,
 )
 from shoal.integrations.shared.start import (

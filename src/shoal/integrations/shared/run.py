@@ -53,6 +53,8 @@ from shoal.integrations.shared.loaders import fit_batch_size, read_batch_size
 from shoal.integrations.shared.manual_updates import ManualUpdates
 from shoal.integrations.shared.models import check_unwrapped
 from shoal.integrations.shared.rank_entries import Framework, RankEntries
+from shoal.integrations.shared.rank_generators import RankGenerators
+from shoal.integrations.shared.rank_samplers import SAMPLERS
 from shoal.integrations.shared.refusals import refuse
 from shoal.integrations.shared.sample_order import (
     FrameworkOrder,
@@ -162,6 +164,10 @@ class TrainerRun:
         self._given_accumulation = accumulation
         self._is_held = holds_batch(options)
         self.order = self._choose_order(framework_order)
+        self._rank_generators = RankGenerators()
+        if self._is_held and framework_order is not None:
+            self._rank_generators = framework_order.generators
+            self._rank_generators.start(count_start_workers(), framework_order.loaded_states)
         batch_size = read_batch_size(loader)
         self._arrange(loader, framework_order)
         if self._is_held and not isinstance(self._policy, Split):
@@ -492,10 +498,13 @@ class TrainerRun:
                 is_under_way = epoch == self.position.epoch
                 if not is_under_way:
                     self.counter.position = EpochPosition(epoch)
+                self._rank_generators.epoch = epoch
                 yield is_under_way
         finally:
             if not sys.is_finalizing():
                 self.files.end()
+                SAMPLERS.undo()
+        self._rank_generators.end()
         # Only the primary knows which checkpoint files exist. Under a sync rule the hooks' state differs.
         if self.workers.can_gather:
             with patching(self, has_started=self.has_started and not self.workers.step_together):
@@ -658,6 +667,7 @@ class TrainerRun:
             "position": asdict(self.position),
             "planned_workers": self.counter.planned_workers,
             "order": None if self.order is None else asdict(self.order),
+            "rank_generators": self._rank_generators.state_dict(),
             "extra_steps": self.extra_steps,
             "zeroed": sorted(self.zeroed),
             "has_evaluated": self._has_evaluated,
@@ -689,6 +699,8 @@ class TrainerRun:
         self.counter.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
         order = state_dict.get("order")  # Up to 0.6, shoal shuffled the samples of every run.
         self.order = None if order is None else SampleOrder(**order)
+        self._rank_generators.load_state_dict(state_dict.get("rank_generators"))  # since 0.8
+        self._rank_generators.epoch = max(0, self.position.epoch)
         self.extra_steps = state_dict.get("extra_steps", 0)
         self.zeroed = set(state_dict.get("zeroed", ()))
         self._has_evaluated = state_dict.get("has_evaluated", False)
