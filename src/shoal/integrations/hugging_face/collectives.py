@@ -228,7 +228,10 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
 
     @property
     def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self.processes or self.count_processes()
+        if self.processes is not None:
+            return self.processes
+        has_all_samples = self.has_read_whole and self.workers is None  # A gather is then local.
+        return 1 if has_all_samples else self.count_processes()
 
     @property
     def process_index(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]

@@ -9,6 +9,8 @@ import copy
 import logging
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
@@ -36,6 +38,18 @@ _STATE = Patch(
     purpose="It has the type that it has under torchrun, and the rank and size follow the fleet.",
 )
 
+_running_loops: list[object] = []
+
+
+@contextmanager
+def running_loop() -> Iterator[None]:
+    """Enclose a trainer's training or evaluation, in which a subclass may have a copy of Trainer's code."""
+    _running_loops.append(object())
+    try:
+        yield
+    finally:
+        _running_loops.pop()
+
 
 def watch_arguments() -> None:
     """Give all ``TrainingArguments`` this worker's ranks, from their creation on. Idempotent."""
@@ -56,9 +70,11 @@ def watch_arguments() -> None:
         mode = read_mode(args)
         if mode is not ParallelMode.DISTRIBUTED or not worker_env.is_launched:
             return mode
-        # A tool chooses defaults by it, such as dataloader_drop_last. A ported script has no group.
-        is_set_up = worker_env.is_adapted and not vars(args.distributed_state).get("has_trainer")
-        return mode if is_set_up else ParallelMode.NOT_PARALLEL
+        # Trainer would make collectives of its own by it. A ported script has no process group.
+        is_asked_by_trainer = sys._getframe(1).f_globals.get("__name__") == "transformers.trainer"
+        if is_asked_by_trainer or _running_loops or not worker_env.is_adapted:
+            return ParallelMode.NOT_PARALLEL
+        return mode
 
     @wraps(go_first)
     def main_process_first(args: TrainingArguments, local: bool = True, desc: str = "work") -> Any:
@@ -98,7 +114,6 @@ def claim_arguments(args: TrainingArguments) -> None:
     vars(state).update(
         process_index=rank, local_process_index=rank, num_processes=count_start_workers()
     )
-    vars(state)["has_trainer"] = True
     _STATE.set(args, "distributed_state", state)
 
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from fractions import Fraction
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -44,6 +44,7 @@ from shoal.integrations.hugging_face.training_arguments import (
     check_arguments,
     claim_arguments,
     refuse_options,
+    running_loop,
     watch_arguments,
 )
 from shoal.integrations.sharding.model import (
@@ -247,6 +248,7 @@ class ShoalTrainer(Trainer):
         # Trainer prepares, loads its checkpoint and finishes as usual, around a loop of no epochs.
         # The fleet's loop takes the place of the event that precedes that loop.
         with (
+            running_loop(),
             ExitStack() as self._until_finished,
             patching(
                 self,
@@ -492,8 +494,10 @@ class ShoalTrainer(Trainer):
         self._make_up_for(skipped_steps)
         if run.is_at_advised_end and self.eval_dataset is not None:
             self.control.should_evaluate = True
-        if state.global_step >= state.max_steps and not args.num_train_epochs % 1:
-            self.control.should_training_stop = False  # The fleet knows the end exactly.
+        if self._is_at_predicted_end and not run.mode.is_held:
+            self.control.should_training_stop = (
+                False  # Only a held batch makes the prediction exact.
+            )
         self._apply_trainer_control()
 
     def _make_up_for(self, skipped_steps: int) -> None:
@@ -721,10 +725,16 @@ class ShoalTrainer(Trainer):
                 )
                 if self.args.should_save:  # Subclasses and callbacks add their own files.
                     bucket_files.keep(self._locate_checkpoint())
-        if self.control.should_training_stop:
-            run.fleet.stop()
-        else:
+        if not self.control.should_training_stop:
             refuse({"should_epoch_stop": (control.should_epoch_stop, "Set should_training_stop.")})
+        elif not (
+            run.mode.is_held and self._is_at_predicted_end
+        ):  # There the fleet ends by itself.
+            run.fleet.stop()
+
+    @property
+    def _is_at_predicted_end(self) -> bool:
+        return self.state.global_step >= self.state.max_steps and not self.args.num_train_epochs % 1
 
     @contextmanager
     def _sharing_log(self) -> Iterator[None]:
@@ -738,6 +748,16 @@ class ShoalTrainer(Trainer):
             rows = run.workers.receive_from_primary(lambda: self.state.log_history[first:])
             if rows is not None:
                 self.state.log_history[first:] = rows
+
+    @wraps(Trainer.evaluate)
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        with running_loop():
+            return super().evaluate(*args, **kwargs)
+
+    @wraps(Trainer.predict)
+    def predict(self, *args: Any, **kwargs: Any) -> Any:
+        with running_loop():
+            return super().predict(*args, **kwargs)
 
     def evaluation_loop(
         self,
