@@ -589,7 +589,9 @@ class TrainerRun:
         # The others are this state, the schedulers, and a step's gradients.
         parts = [p for p in worker_state.parts.list_shared(Origin.SCRIPT) if p.is_copied_each_step]
         registered = copy_to_host(save_parts(parts)) if replay else {}
-        with self.fleet.long_operation(), self.workers.sharing(not replay and self.workers.shares):
+        # All workers repeat them if the run starts from a framework's checkpoint inside an epoch.
+        is_together = not replay or (bool(self.overrides.adapt) and self.is_at_start)
+        with self.fleet.long_operation(), self.workers.sharing(is_together and self.workers.shares):
             yield
         if saved is not None:
             self.load_state_dict(saved)

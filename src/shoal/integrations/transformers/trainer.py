@@ -402,7 +402,9 @@ class ShoalTrainer(Trainer):
         run, fleet, args = self._run, self._run.fleet, self.args
         self._update_max_steps()
         self._planned_steps = self._planned_steps or self.state.max_steps
-        self.state.compute_steps(args, self._planned_steps)
+        # As under torchrun, a checkpoint's intervals for logs and saves replace the arguments'.
+        if not (run.mode.is_held and (self._has_checkpoint or self._missing_checkpoint)):
+            self.state.compute_steps(args, self._planned_steps)
         self._set_rank(run.workers.rank)
         self._begin_training()
         if args.eval_on_start and run.is_at_start:
