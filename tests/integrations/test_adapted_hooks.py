@@ -24,11 +24,7 @@ def list_wrong_shares(rows):
 
 
 def list_copy_faults(rows):
-    return [
-        row
-        for row in rows
-        if row["kind"] == "copy" and row["fault"] and "order" not in row["fault"][0]
-    ]
+    return [row for row in rows if row["kind"] == "copy" and row["fault"]]
 
 
 def read_predictions(directory):

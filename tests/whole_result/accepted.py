@@ -178,7 +178,7 @@ def _is_evaluation_share(difference: Difference) -> bool:
         return difference.kind is Kind.CHANGED
     row = difference.row
     is_lightning = row.get("call") == "fit" and row.get("stage") in ("sanity_check", "validate")
-    is_trainer = (row.get("call"), row.get("hook")) == ("train", "callbacks.on_prediction_step")
+    is_trainer = row.get("hook") == "callbacks.on_prediction_step"
     if not (is_lightning or is_trainer):
         return False
     if difference.kind is not Kind.CHANGED:
@@ -232,7 +232,7 @@ SAVE_HOOKS = Entry(
 )
 EVALUATION_SHARES = Entry(
     "An evaluation's batches",
-    "During training, workers evaluate the batches of one process, so that the size does not matter.",
+    "Workers evaluate the batches of one process, so that the size does not matter.",
     _is_evaluation_share,
 )
 EVALUATION_FIGURES = Entry(

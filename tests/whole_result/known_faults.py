@@ -4,8 +4,6 @@ The tests of frameworks and tools leave them out, so that they can compare every
 """
 
 _LAST_KEYS = (
-    ("distributed_state", "has_trainer"),  # shoal's flag is saved in training_args.bin.
-    ("TrainerControl", "args", "should_training_stop"),  # It is false in the last checkpoint.
     # Lightning's checkpoints count the attempt of a step that a failure has ended.
     *(("optimizer", "step", span, "ready") for span in ("total", "current")),
     *(

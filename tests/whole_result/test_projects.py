@@ -52,7 +52,6 @@ def test_the_recorder_has_each_ranks_steps_and_calls(framework, runs):
             assert values[0]["module"]["weights"]["layers.0.weight"].values.shape == (16, 8)
 
 
-@pytest.mark.parametrize("framework", ["lightning"], indirect=True)
 def test_the_whole_result_is_torchruns(runs):
     comparison = compare_runs(*runs)
     assert not comparison.differences, comparison.format_report()
