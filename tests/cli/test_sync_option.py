@@ -14,7 +14,12 @@ from shoal.fleet.overrides.imposed_sync import impose_sync
 from shoal.fleet.strategies.factory import RoundOptions
 from shoal.launcher.config import LaunchConfig
 from shoal.sync import RULES, DiLoCo, Leader
+from shoal.sync.defaults import choose_settings
 from shoal.sync.groups import group_by_node
+
+# Those of a run whose length and workers are not known yet.
+LEADER = Leader(sync_every=16, pull=0.5)
+DILOCO = DiLoCo(sync_every=16, outer_lr=1.0, outer_momentum=0.29)
 
 
 @pytest.fixture
@@ -30,7 +35,8 @@ def test_it_takes_every_registered_rule_and_the_help_lists_them(capsys):
     assert main(["run", "--help"]) == 0
     text = capsys.readouterr().out
     for name, kind in RULES.items():
-        assert impose_sync(name, RoundOptions()) == (kind(), RoundOptions())
+        chosen = choose_settings(name, {}, updates=None, workers=1)
+        assert impose_sync(name, RoundOptions()) == (kind(**chosen), RoundOptions())
         assert name in text
 
 
@@ -38,10 +44,14 @@ def test_it_takes_every_registered_rule_and_the_help_lists_them(capsys):
     ("text", "rule", "options"),
     [
         ("Leader:pull=1e-1, sync-every=8", Leader(sync_every=8), {}),
-        ("leader:groups=machine,output=near", Leader(groups="machine", output="near"), {}),
-        ("leader:trigger=total-count", Leader(), {"trigger": "total-count"}),
-        ("leader:global_sync_every=none", Leader(), {}),
-        ("diloco:nesterov=False,wire=bf16", DiLoCo(nesterov=False), {"wire": "bf16"}),
+        (
+            "leader:groups=machine,output=near",
+            replace(LEADER, groups="machine", global_pull=0.5, output="near"),
+            {},
+        ),
+        ("leader:trigger=total-count", LEADER, {"trigger": "total-count"}),
+        ("leader:global_sync_every=none", LEADER, {}),
+        ("diloco:nesterov=False,wire=bf16", replace(DILOCO, nesterov=False), {"wire": "bf16"}),
     ],
 )
 def test_keys_are_those_of_the_rule_and_its_rounds(text, rule, options):
@@ -63,6 +73,10 @@ def test_keys_are_those_of_the_rule_and_its_rounds(text, rule, options):
         ("leader:groups=0", "at least 1"),
         ("leader:trigger=async", "'total-count' or 'background'"),
         ("diloco:trigger=background", "Use trigger='fixed'"),
+        ("diloco:sync_every=0", "at least 1"),
+        ("diloco:fragments=two", "fragments"),
+        ("diloco:outer_momentum=1", "outer_momentum"),
+        ("diloco:outer_lr=fast", "outer_lr"),
         ("diloco:wire=fp8", "'full' or 'bf16'"),
         ("allreduce:trigger=background", "no rounds"),
     ],
@@ -79,17 +93,18 @@ def test_it_replaces_the_scripts_rule_and_trigger_but_not_its_wire(monkeypatch):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with shoal.init(model, optimizer, sync=Leader(), trigger="background", wire="bf16") as fleet:
         settings = fleet._worker_state.settings["sync"]
-    assert settings == f"{DiLoCo(sync_every=2)!r} {RoundOptions(wire='bf16')!r}"
+    assert settings == f"{replace(DILOCO, sync_every=2)!r} {RoundOptions(wire='bf16')!r}"
 
 
-def resume(script, *, earlier, given):
+def resume(script, *, earlier, given, chosen=None):
     run_dir = script.parent / "run"
     run_dir.mkdir()
     config = LaunchConfig(
         train_script=script, run_dir=run_dir, overrides=RunOverrides(sync=earlier)
     )
     row = {"kind": "start", "time": 0.0, **config.shared_fields}
-    (run_dir / "events.jsonl").write_text(json.dumps(row) + "\n")
+    described = {"kind": "describe", "time": 0.0, "config": {"chosen_sync": chosen}}
+    (run_dir / "events.jsonl").write_text(f"{json.dumps(row)}\n{json.dumps(described)}\n")
     resumed = replace(config, resume=True, overrides=RunOverrides(sync=given))
     return resumed.with_stored_fields().overrides.sync
 
@@ -97,6 +112,16 @@ def resume(script, *, earlier, given):
 @pytest.mark.parametrize("given", [None, "leader:pull=0.2,output=near,trigger=total-count"])
 def test_a_resume_keeps_the_rule_and_may_change_its_trigger_and_output(script, given):
     assert resume(script, earlier="leader:pull=0.2", given=given) == (given or "leader:pull=0.2")
+
+
+def test_a_resume_may_repeat_what_the_run_has_chosen(script):
+    given = "leader:sync_every=16,pull=0.5"
+    assert resume(script, earlier="leader", given=given, chosen={"sync_every": 16, "pull": 0.5})
+
+
+def test_a_resume_cannot_change_what_the_run_has_chosen(script):
+    with pytest.raises(shoal.UsageError, match="Omit --sync leader:pull"):
+        resume(script, earlier="leader", given="leader:pull=0.1", chosen={"pull": 0.5})
 
 
 @pytest.mark.parametrize("earlier", [None, "diloco", "leader:pull=0.2"])

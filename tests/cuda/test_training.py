@@ -277,10 +277,10 @@ def compute_loss(weights):
     return torch.nn.functional.cross_entropy(model(x), y).item()
 
 
-# With the script's momentum and such short rounds, the default outer momentum makes the loss oscillate.
+# With the script's momentum and such short rounds, the paper's outer momentum makes the loss oscillate.
 @pytest.mark.parametrize(
     "rule",
-    ["leader:sync_every=2", "diloco:sync_every=2,outer_momentum=0.5"],
+    ["leader:sync_every=2", "diloco:sync_every=2,outer_lr=0.7,outer_momentum=0.5"],
     ids=["leader", "diloco"],
 )
 def test_a_disturbed_port_learns_under_a_sync_rule(tmp_path, rule):

@@ -241,8 +241,8 @@ def test_sparse_loco_evaluates_its_center_only_while_training_goes_on(epochs):
 def test_a_worker_that_alone_misses_a_round_before_an_evaluation_is_healed(rule, monkeypatch):
     attempt, report, failed = SyncDriver._attempt, PeriodicStrategy._report, []
 
-    def fail_once(driver, exchange, signals):
-        result = attempt(driver, exchange, signals)
+    def fail_once(driver, rule, exchange, signals):
+        result = attempt(driver, rule, exchange, signals)
         exchange.confirm()
         exchange.needs_confirmation = False
         if exchange.ranks == (1,) and not failed:

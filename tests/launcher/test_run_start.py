@@ -109,3 +109,18 @@ def test_absent_ranks_contribute_again_if_the_present_ones_do():
     changed, alone = encode(total, "x", None, None), encode(total, "a", None, None)
     assert start.complete(changed) == changed
     assert [start.complete(alone) for _ in range(3)] == [*results[:2], alone]
+
+
+@pytest.mark.parametrize(
+    ("stored", "chosen", "in_next_fleet"),
+    [
+        ({"chosen_sync": {"pull": 0.5}}, {"pull": 0.5}, None),
+        ({"chosen_sync": None}, None, None),
+        ({}, {}, {}),
+    ],
+    ids=["chosen", "before the first update", "from 0.7"],
+)
+def test_workers_get_what_the_run_has_chosen_for_sync(stored, chosen, in_next_fleet):
+    events = launch_first(describe() | stored)
+    assert resume(events)[1].state.chosen_sync == chosen
+    assert resume([*events, {"kind": "next_fleet"}])[1].state.chosen_sync == in_next_fleet

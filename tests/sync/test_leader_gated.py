@@ -90,7 +90,7 @@ def test_adamw_survives_a_worker_with_30_times_the_rate():
     loss = faulty_worker.train_center(healthy)
     assert faulty_worker.train_with_scores_only(faulty) > 1.1 * loss
     for scale, offset in (1, 0), (0.001, -100):
-        assert faulty_worker.train_center(faulty, LeaderGated, scale, offset) < 1.03 * loss
+        assert faulty_worker.train_center(faulty, "leader_gated", scale, offset) < 1.03 * loss
 
 
 UNITS = [(1, 0), (0.001, 0), (1000, 0), (1, -100), (0.001, 100)]
@@ -158,7 +158,7 @@ def test_an_explicit_margin_is_in_the_losss_units():
 @pytest.mark.release_check
 def test_adamw_survives_a_climbing_worker_in_any_units():
     healthy, faulty = (faulty_worker.Job("AdamW", factor, seed=1) for factor in (1, -1))
-    (loss,) = {faulty_worker.train_center(faulty, LeaderGated, *unit) for unit in UNITS[:3]}
+    (loss,) = {faulty_worker.train_center(faulty, "leader_gated", *unit) for unit in UNITS[:3]}
     assert loss < 1.03 * faulty_worker.train_center(healthy)
 
 

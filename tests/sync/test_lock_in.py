@@ -56,6 +56,18 @@ def test_a_fleet_reports_only_a_lead_that_speed_and_noise_do_not_explain(
     assert [e.values["worker"] for e in events if e.kind == "lock_in"] == [1, 1] * is_reported
 
 
+def test_a_worker_that_climbs_the_loss_does_not_explain_the_lead_by_its_own_noise():
+    fleet = ThreadFleet([torch.nn.Linear(1, 1) for _ in range(2)], Leader(score="own"))
+    fleet.run_sync_point(lambda worker, exchange: None)
+    events = []
+    for step in range(40):
+        for worker, loss in zip(fleet.workers, (1.5**step, 0.5 + step % 2 / 10), strict=True):
+            worker.rounds.observe(lr=0.1, loss=loss, samples=1)
+        if step % 4 == 3:
+            fleet.run_sync_point(lambda one, exchange: events.extend(one.rounds.round(exchange)))
+    assert [event.values["worker"] for event in events if event.kind == "lock_in"] == [1, 1]
+
+
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("groups", "group"), [("1", 0), ("2", 1)])

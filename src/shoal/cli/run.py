@@ -702,7 +702,9 @@ def run(
             help=(
                 f"Synchronize by this rule instead of the script's: {', '.join(SYNC_RULES)}. The keys "
                 "are the rule's arguments, such as sync_every, and shoal.init's trigger, wire, lost and "
-                "shards. leader is Leader SGD, leader:trigger=total-count its asynchronous form, and "
+                "shards. For leader, leader_gated, diloco, sparse_loco and local_sgd, the run chooses "
+                "the period, pull and outer step that you leave out, and prints them. leader is "
+                "Leader SGD, leader:trigger=total-count its asynchronous form, and "
                 "leader:groups=machine has a local leader on each machine."
             ),
             rich_help_panel=TRAINING_SETTINGS,

@@ -15,6 +15,7 @@ from shoal._support.names import format_csv
 from shoal._support.thinning import count_merged
 from shoal.check.doctor.run_config import get_section
 from shoal.launcher.outputs.noise_scale import format_noise
+from shoal.launcher.outputs.rounds import describe_rounds
 from shoal.report.figures import overview, sample_range
 from shoal.report.html import NARROW_INCHES, WIDE_INCHES, PageFigure, render_svg, write_page
 from shoal.report.run import COLUMNS, Row, RunData, as_list, list_finite, load_run, to_float
@@ -63,11 +64,20 @@ def write_run_page(
         attempts=Table(list(run.attempts), _ATTEMPT_COLUMNS),
         periods=Table(periods, _PERIOD_COLUMNS),
         noise=format_noise(noise) if noise else [],
+        cost=_describe_round_cost(run),
         leaders=_count_by((row for row in run.rounds if row["kind"] == "round"), "leader"),
         kinds=_count_by((*run.events, *run.rounds), "kind"),
         sample_range=sample_range(run),
         config=_config(run.config),
     )
+
+
+def _describe_round_cost(run: RunData) -> str:
+    """Runs of 0.7 and earlier have no such totals."""
+    rounds = get_section(run.summary, "rounds")
+    is_whole = all(list_finite([rounds], key) for key in ("count", "payload_bytes"))
+    share = next(iter(list_finite([rounds], "time_share")), None)
+    return describe_rounds({**rounds, "time_share": share}) if is_whole else ""
 
 
 def _count_by(events: Iterable[Row], key: str) -> Counter[str]:

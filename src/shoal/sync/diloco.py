@@ -47,6 +47,9 @@ class DiLoCo(PeriodicRule[DiLoCoState]):
         D = c - mean x;   b <- mu b + D;   c <- c - outer_lr (D + mu b)
         x <- c + mixing (x - c)                                  ``delay`` steps later
 
+    The defaults are the paper's, for runs of 25,000 steps or more. ``--sync diloco``
+    [fits them to the run](sync-rules.md#what-the-run-chooses).
+
     Args:
         sync_every: Inner steps between exchanges of the same fragment (H), a multiple of ``fragments``.
         outer_lr: Outer learning rate, > 0.
@@ -62,7 +65,8 @@ class DiLoCo(PeriodicRule[DiLoCoState]):
     Source: DiLoCo (Douillard et al. 2023) and Streaming DiLoCo (Douillard et al. 2025).
 
     Deviates: Fragments are slices of the flat vector rather than layers. Outer gradients are not
-        quantized. Real workers wait for each exchange; only the simulator overlaps it with the ``delay``.
+        quantized. A round after a real run's last step only averages. Real workers wait for each
+        exchange; only the simulator overlaps it with the ``delay``.
 
     Example:
         >>> from shoal.sync.stacked import Stacked

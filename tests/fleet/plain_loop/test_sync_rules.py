@@ -77,7 +77,8 @@ def replay(case, batches_by_worker):
     def find_leader():
         return min(range(len(models)), key=lambda worker: sum(losses[worker][-10:]))
 
-    for update in range(len(batches_by_worker[0]) // 2):
+    updates = len(batches_by_worker[0]) // 2
+    for update in range(updates):
         for worker, batches in enumerate(batches_by_worker):
             inputs, targets, _ = data[batches[2 * update] + batches[2 * update + 1]]
             loss = nn.functional.mse_loss(models[worker](inputs), targets)
@@ -91,7 +92,7 @@ def replay(case, batches_by_worker):
         weights = torch.stack([flatten(model) for model in models])
         if case.sync.name == "leader":
             weights = weights.lerp(weights[find_leader()], 0.1)
-        else:
+        elif update + 1 < updates:  # The last round only averages.
             center.grad = center.detach() - weights.mean(0)
             outer.step()
             weights[:] = center.detach()
@@ -112,9 +113,12 @@ def test_a_rule_counts_the_updates_of_a_script_that_accumulates(results, name):
 
 
 @pytest.mark.parametrize("name", [name for name in CASES if not name.endswith("explicit")])
-def test_a_plain_loop_trains_each_sample_once_per_epoch_without_a_warning(results, name):
+def test_a_plain_loop_trains_each_sample_once_per_epoch(results, name):
     first, second = results[name]
-    assert first["warnings"] == second["warnings"] == []
+    # These runs are too short for the papers' pull and outer momentum, which is their only warning.
+    is_short = CASES[name].sync in (rule_worker.LEADER, rule_worker.DILOCO)
+    starts = [warning.partition(",")[0] for warning in first["warnings"]]
+    assert (starts, second["warnings"]) == ([f"With sync_every={PERIOD}"] * is_short, [])
     assert torch.equal(first["weights"], second["weights"])
     torch.testing.assert_close(first["between_epochs"], second["between_epochs"], rtol=0, atol=0)
     if name != "updates":  # That script draws its own samples.

@@ -176,7 +176,9 @@ def test_replacing_a_partial_gradient_is_rejected() -> None:
 )
 @pytest.mark.fast_cases(1)
 def test_unfreezing_under_a_sync_rule_equals_exchanging_from_the_start(name: str, tmp_path) -> None:
-    recipe, rule = RECIPES["unfreeze"], getattr(shoal.sync, name)(sync_every=3)
+    # A round at the end of the shorter run would lack the outer step that the longer one takes there.
+    period = 4 if name in ("DiLoCo", "SlowMo") else 3
+    recipe, rule = RECIPES["unfreeze"], getattr(shoal.sync, name)(sync_every=period)
     expected = replace(recipe, model=classifier, setup=freeze_first).train(sync=rule)
     assert_same_state(recipe.train(sync=rule), expected, 1e-6)
     recipe.train(sync=rule, epochs=2, run_dir=tmp_path)

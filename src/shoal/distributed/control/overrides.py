@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -185,11 +186,27 @@ def parse_sync(text: str) -> tuple[str, dict[str, str]]:
     return name, settings
 
 
-def can_resume_sync(earlier: str | None, given: str) -> bool:
-    """Whether a run that has the ``earlier`` ``--sync``, or none, can continue with the ``given`` one."""
+def format_sync(name: str, settings: Mapping[str, object]) -> str:
+    """Invert :func:`parse_sync`.
+
+    Example:
+        >>> format_sync("leader", {"sync_every": 16, "pull": 0.5})
+        'leader:sync_every=16,pull=0.5'
+    """
+    pairs = ",".join(f"{key}={value}" for key, value in settings.items())
+    return f"{name}:{pairs}" if pairs else name
+
+
+def can_resume_sync(earlier: str | None, given: str, chosen: Mapping[str, object]) -> bool:
+    """Whether a run that has the ``earlier`` ``--sync``, or none, can continue with the ``given`` one.
+
+    It may repeat or omit the settings that the run has ``chosen``.
+    """
     if earlier is None:
         return False
     (name, settings), (given_name, given_settings) = parse_sync(earlier), parse_sync(given)
+    stored = {key: str(value) for key, value in chosen.items()}
+    settings, given_settings = stored | settings, stored | given_settings
     keys = {*settings, *given_settings}.difference(_CHANGEABLE_SYNC_KEYS)
     return name == given_name and all(settings.get(key) == given_settings.get(key) for key in keys)
 

@@ -22,6 +22,7 @@ from shoal.fleet.optim.schedulers import SchedulerClock
 from shoal.fleet.overrides.scheduler_limit import limit_steps, remove_limit
 from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.session.length import count_epoch_steps, count_run_steps
 from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 
@@ -49,29 +50,12 @@ def measure_progress(session: WorkerSession, global_batch: int) -> Fraction | No
         )
         if limit
     ]
-    steps = _count_epoch_steps(session, global_batch) if session.length.max_epochs else 0
+    steps = count_epoch_steps(source, global_batch) if session.length.max_epochs else 0
     if session.length.max_epochs and source is not None and steps:
         epoch, offset = divmod(cursor + progress.skipped, source.batching.samples)
         in_epoch = min(Fraction(offset, global_batch * steps), 1)
         shares.append(Fraction(epoch + in_epoch, session.length.max_epochs))
     return min(max(shares), Fraction(1)) if shares else None
-
-
-def _count_epoch_steps(session: WorkerSession, global_batch: int) -> int:
-    """Return 0 if they are not known."""
-    if (source := session.epochs.source) is None:
-        return 0
-    batches = Fraction(source.length or 0, global_batch)
-    steps = math.floor(batches) if source.reader.settings.drop_last else math.ceil(batches)
-    return min(filter(None, (steps, source.limit_steps)), default=0)
-
-
-def _count_run_steps(session: WorkerSession, global_batch: int) -> int:
-    """Count the steps of a whole run at ``global_batch``. The run must have a known length."""
-    length = session.length
-    by_epochs = (length.max_epochs or 0) * _count_epoch_steps(session, global_batch)
-    by_samples = math.ceil((length.max_samples or 0) / global_batch)
-    return min(filter(None, (length.max_steps, by_epochs, by_samples)))
 
 
 class StretchedClock(SchedulerClock):
@@ -322,7 +306,7 @@ class ScheduleLengthCheck:
         if scheduler in self._limited or not first_batch or type(scheduler.last_epoch) is not int:
             return
         self._limited.add(scheduler)
-        under_ddp = pace * _count_run_steps(session, first_batch)
+        under_ddp = pace * count_run_steps(session.length, session.epochs.source, first_batch)
         if not planned:  # Each epoch may end with a short update.
             limit = math.ceil(max(under_ddp, final)) + (session.length.max_epochs or 0)
             limit_steps(scheduler, limit)
@@ -350,8 +334,8 @@ class ScheduleLengthCheck:
         is_replaced = rates.clock or rates.imposed or session.length.growth
         if is_replaced or not counts_steps or first_batch is None or first_batch == batch:
             return
-        planned = round(pace * _count_run_steps(session, first_batch))
-        steps_left = (1 - share) * _count_run_steps(session, batch)
+        planned = round(pace * count_run_steps(session.length, session.epochs.source, first_batch))
+        steps_left = (1 - share) * count_run_steps(session.length, session.epochs.source, batch)
         final = round(scheduler.last_epoch + pace * (steps_left + 1))
         if not self._misses(final, planned):
             return

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import math
+from fractions import Fraction
+
 from shoal.data.order import MAX_SAMPLES
 from shoal.errors import UsageError
 from shoal.fleet.batches.growth import BatchGrowth, SquareRootSchedule
+from shoal.fleet.batches.source import BatchSource
 from shoal.fleet.recovery.worker_state import WorkerState
 from shoal.fleet.session.epochs import EpochTracker
 from shoal.fleet.step.plan import StepPlan
@@ -152,3 +156,19 @@ class RunLength:
         if self._end_samples is not None:
             total = min(total or self._end_samples, self._end_samples)
         return total
+
+
+def count_epoch_steps(source: BatchSource | None, global_batch: int) -> int:
+    """Count the steps of one epoch at ``global_batch``, or return 0 if they are not known."""
+    if source is None:
+        return 0
+    batches = Fraction(source.length or 0, global_batch)
+    steps = math.floor(batches) if source.reader.settings.drop_last else math.ceil(batches)
+    return min(filter(None, (steps, source.limit_steps)), default=0)
+
+
+def count_run_steps(length: RunLength, source: BatchSource | None, global_batch: int) -> int:
+    """Count the steps of a whole run at ``global_batch``, or return 0 if they are not known."""
+    by_epochs = (length.max_epochs or 0) * count_epoch_steps(source, global_batch)
+    by_samples = math.ceil((length.max_samples or 0) / global_batch)
+    return min(filter(None, (length.max_steps, by_epochs, by_samples)), default=0)

@@ -171,17 +171,22 @@ class StepTracker:
 
     def record(self, step: CommittedStep, *, samples: int | None = None) -> None:
         """Write a committed step's metrics, and the run's configuration when it is new."""
-        assert self._epochs.source is not None
         is_first = self.last is None
         self.last = step
         self._worker_state.evaluation.finished = []
         self.evaluations = 0
         changed = self._recorder.record_step(step, self._progress, samples=samples)
-        if (is_first or changed) and step.plan.membership.ranks[0] == 0:
-            batching = self._epochs.source.batching
-            config = describe(self._executor, batching, step, self._progress, self._settings)
-            self._recorder.event({"kind": "describe", "config": config})
+        if is_first or changed:
+            self.describe()
         self.on_commit.call(step)
+
+    def describe(self) -> None:
+        """On rank 0, record the run's configuration as of the last step."""
+        step, source = self.last, self._epochs.source
+        assert step is not None and source is not None
+        if step.plan.membership.ranks[0] == 0:
+            config = describe(self._executor, source.batching, step, self._progress, self._settings)
+            self._recorder.event({"kind": "describe", "config": config})
 
     def report(self, phase: str, plan: StepPlan | None = None) -> None:
         """Send this worker's progress and phase to the launcher."""

@@ -16,8 +16,9 @@ that no surviving weights account for. Only the death of the parameter server's 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
 
@@ -62,7 +63,6 @@ class AsyncStrategy(PeriodicStrategy):
         self._elastic = cast("ElasticWorld", session.world)
         self._store = self._elastic.coordination
         self._own = own
-        self._period = rounds.rule.period or DEFAULT_PERIOD_STEPS
         self._leases: RemoteLeases | None = None
         self._members: Sequence[str] = ()  # that continued after the last sync point
         # The samples that this worker has drawn since the last sync point, and since its last round.
@@ -70,6 +70,10 @@ class AsyncStrategy(PeriodicStrategy):
         self._pending = EMPTY
         self._failovers = 0
         session.member.on_disconnect.append(self._hand_over)
+
+    @property
+    def _period(self) -> int:
+        return self.rounds.rule.period or DEFAULT_PERIOD_STEPS
 
     def _set_source(self, source: BatchSource) -> None:
         super()._set_source(source)
@@ -87,7 +91,7 @@ class AsyncStrategy(PeriodicStrategy):
             self._elastic.request_sync_point()  # otherwise the peers come at the end of the epoch
         if kind != "output":
             with suppress(ServerLost):  # the sync point then moves the server
-                self._record(self._own.flush(self._members))
+                self._communicate(partial(self._own.flush, self._members))
         self._merge_reported()
         return super()._report(kind) | self._own.report().encode()
 
@@ -229,7 +233,7 @@ class AsyncStrategy(PeriodicStrategy):
     def _after_update(self) -> bool:
         """Apply what has arrived, and run this worker's round if its period is over. Return whether."""
         rounds = self.rounds
-        self._record(self._own.apply_arrived())
+        self._communicate(self._own.apply_arrived)
         has_rounds = rounds.rule.period is not None
         is_due = rounds.is_due if has_rounds else rounds.steps % self._period == 0
         if is_due and not rounds.averages:
@@ -257,7 +261,8 @@ class AsyncStrategy(PeriodicStrategy):
         if self.rounds.rule.center_at == "server":
             self.session.recorder.phase("exchange")  # waiting for the server is not a hang
         try:
-            self._record(self._own.run_round(self._members))
+            self._communicate(partial(self._own.run_round, self._members))
+            self.rounds.totals.count += 1
             self._failovers = 0
         except DivergedError:
             self._checkpoint_after_divergence()
@@ -271,6 +276,13 @@ class AsyncStrategy(PeriodicStrategy):
                     "be able to reach each other on all ports."
                 ) from error
             self._call_sync_point()  # moves the server, then finishes this round
+
+    def _communicate(self, run: Callable[[], tuple[Event, ...]]) -> None:
+        """Run a part of this worker's round, and record its cost and its events."""
+        totals = self.rounds.totals
+        with totals.timing(), totals.counting_bytes(self.rounds.traffic):
+            events = run()
+        self._record(events)
 
     def _record(self, events: tuple[Event, ...]) -> None:
         for event in events:

@@ -84,11 +84,16 @@ class RoundOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class StrategyFactory:
-    """Build a worker's executor, replica, session and strategy."""
+    """Build a worker's executor, replica, session and strategy.
+
+    Attributes:
+        given_settings: Those of the rule in ``--sync``, or None if the rule is the script's.
+    """
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
     rule: SyncRule[Any]
+    given_settings: dict[str, Any] | None
     scaling: RateScaling
     options: RoundOptions
     world: World
@@ -137,6 +142,7 @@ class StrategyFactory:
         world: SyncPointWorld,
         transport: BroadcastTransport,
     ) -> DriverT:
+        from shoal.fleet.sync.rounds.choice import RuleChoice
         from shoal.fleet.sync.rounds.flat import AuxiliaryStateView
 
         auxiliary = AuxiliaryStateView(flat, self.optimizer, executor.norm, executor.buffers)
@@ -144,6 +150,10 @@ class StrategyFactory:
         driver = kind(
             self.rule, flat=flat, auxiliary=auxiliary, world=world, transport=transport, wire=wire
         )
+        driver.choice = RuleChoice(self.rule, self.given_settings)
+        supervisor = self.world.supervisor_client
+        if supervisor is not None and (chosen := supervisor.state.chosen_sync) is not None:
+            driver.choice.take(chosen)
         executor.on_unfrozen.append(driver.add_parameters)
         return driver
 
@@ -189,7 +199,7 @@ class StrategyFactory:
         worker_state = self._worker_state(RoundWorkerState, executor)
         rounds = self._driver(SyncDriver, flat, executor, world, transport)
         if elastic and isinstance(transport, HttpTransport) and isinstance(self.rule, SparseLoCo):
-            rounds.center_join = CenterJoin(self.rule, elastic, transport.server)
+            rounds.center_join = CenterJoin(rounds.choice, elastic, transport.server)
         worker_state.rounds = rounds
         rounds.shards = options.shards
         session = self.make_session(worker_state, rounds)

@@ -43,6 +43,7 @@ from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.all_reduce import AllReduceStrategy
+from shoal.fleet.strategies.round_plan import RoundPlanner
 from shoal.fleet.sync.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.sync.groups.driver import GroupSyncDriver
 from shoal.fleet.sync.groups.link import GroupLink
@@ -127,6 +128,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._shared = _GroupState()
         self._is_run_over = False
         self._polls = _PollHistory()
+        self._planner = RoundPlanner(session, rounds)
         self.worker_state.register(GROUP_STATE, self)
         self.worker_state.started = self._reset_entry
 
@@ -213,6 +215,10 @@ class HierarchicalStrategy(AllReduceStrategy):
             if self.session.epochs.is_over or self.progress.stopped:
                 return None
             self._run_operations("train")
+        self._planner.plan(
+            replicas=self._link.groups, global_batch=plan.global_batch, accumulation=1
+        )
+        self.rounds.totals.begin_training()
         self.rounds.before_step()
         if 0 in plan.membership.ranks and self._should_signal_round():
             self.session.executor.header.round_requests = 1.0
@@ -284,6 +290,12 @@ class HierarchicalStrategy(AllReduceStrategy):
             log_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
+        self._planner.follow_update(
+            replicas=self._link.groups,
+            global_batch=step.plan.global_batch,
+            accumulation=1,
+            is_primary=session.member.is_writer and self._is_first_group,
+        )
         self._is_run_over = False
         self._shared.has_compared_replicas = False
         summed = session.executor.summed_header
@@ -389,7 +401,10 @@ class HierarchicalStrategy(AllReduceStrategy):
         ):
             membership = session.begin(next_kind)
             operation = self._due_operation()  # healing may have changed it
-            if operation is not None:
+            if operation == "round":
+                with self.rounds.totals.timing():
+                    self._poll(membership, operation)
+            elif operation is not None:
                 self._poll(membership, operation)
 
     def _poll(self, membership: Membership, operation: InterGroupOp) -> None:
@@ -451,11 +466,15 @@ class HierarchicalStrategy(AllReduceStrategy):
             self.session.epochs.source if is_first_epoch and not self._has_compared_data else None
         )
         last = self.session.steps.last
+        length = self.session.length
+        is_last_epoch = self.progress.epoch + 1 == length.max_epochs
+        is_out_of_samples = is_last_epoch and self.samples.status != EpochStatus.TRAINING
         return GroupReport(
             group=self._link.group,
             operation=operation,
             entered=self._shared.entered,
             ended=ended,
+            is_trained=is_out_of_samples or length.wants_stop,
             waits=self._shared.waits and operation == "epoch",
             trainable=EMPTY if ended else self.samples.trainable,
             trained=self.samples.trained,

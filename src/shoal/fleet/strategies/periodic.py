@@ -54,6 +54,7 @@ from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 from shoal.fleet.strategies.deferred_leave import DeferredLeave
+from shoal.fleet.strategies.round_plan import RoundPlanner
 from shoal.fleet.sync.rounds.accounts import SampleAccounts
 from shoal.fleet.sync.rounds.accumulation import Accumulation, Update
 from shoal.fleet.sync.rounds.driver import SyncDriver
@@ -120,6 +121,7 @@ class PeriodicStrategy(SyncStrategy):
         self._leased = EMPTY  # to all workers, in this period
         self._merged = EMPTY  # by a round or a step, in this attempt at a sync point
         self._has_run_round = False  # in that attempt
+        self._is_last_period = False  # whether its leases take the rest of the last epoch
         self._period_began_at = time.monotonic()
         self._round_workers = 0  # in the last round
         self._reported_workers = 0
@@ -138,7 +140,7 @@ class PeriodicStrategy(SyncStrategy):
         self._continues_update = False  # whether the rule has already begun the next batch's step
         self._after_body: Callable[[], None] | None = None
         rounds.trains_on = self._trains_on
-        session.settings["sync"] = repr(rounds.rule)
+        self._planner = RoundPlanner(session, rounds)
         session.settings["trigger"] = trigger.name
         session.worker_state.register(STATE_KEY, self)
 
@@ -229,6 +231,7 @@ class PeriodicStrategy(SyncStrategy):
         except ResumableStop:
             session.checkpoint_before_stop()
             raise
+        self.rounds.totals.begin_training()
         if not self._continues_update:
             self.rounds.before_step()
         if self._has_shown_output:  # The script has not asked for that copy of its weights.
@@ -316,6 +319,13 @@ class PeriodicStrategy(SyncStrategy):
         self._continues_update = update is None
         if update is not None:
             self.rounds.observe(lr=lr, loss=update.loss, samples=update.samples)
+        if update is not None and update.samples:
+            self._planner.follow_update(
+                replicas=self.membership.workers,
+                global_batch=self._global_batch,
+                accumulation=self._accumulation.length,
+                is_primary=self.session.member.is_writer,
+            )
         self._after_body = partial(self._after_step, lease, drawn, has_update=update is not None)
         if not is_own_plain_step:
             self._finish_step()
@@ -354,7 +364,8 @@ class PeriodicStrategy(SyncStrategy):
         self.rounds.coverage |= self._merged
         try:
             if is_due:
-                self._run_round(self.exchange)
+                with self.rounds.totals.timing():
+                    self._run_round(self.exchange)
         except ExchangeFailed:
             self.world.finish_step(None)
             self._synchronize()
@@ -379,7 +390,8 @@ class PeriodicStrategy(SyncStrategy):
         """Run one sync point. Return what :meth:`_exchange` did, or None if the peers have moved on."""
         self._request = request or WorkerReport()
         try:
-            done = self._run_sync_point("train", self._exchange, binds=True)
+            with self.rounds.totals.timing(only_if_counted=True):
+                done = self._run_sync_point("train", self._exchange, binds=True)
         except DivergedError:
             self._checkpoint_after_divergence()
             raise
@@ -487,7 +499,14 @@ class PeriodicStrategy(SyncStrategy):
             drawn=drawn | self.rounds.dropped,
             returned=returned,
         )
-        return self.rounds.report().encode() | report.encode()
+        ends_run = bool(report.stop) or session.length.wants_stop
+        replica = self.rounds.report(has_ended=self._has_trained_last_samples, ends_run=ends_run)
+        return replica.encode() | report.encode()
+
+    @property
+    def _has_trained_last_samples(self) -> bool:
+        """Whether this worker's lease is over, and the run has no samples besides this period's."""
+        return self._is_last_period and self.lease is not None and self.lease.is_over
 
     @property
     def _reports(self) -> Iterable[WorkerReport]:
@@ -561,6 +580,9 @@ class PeriodicStrategy(SyncStrategy):
         self._finite_losses = set()
         workers = max(1, len(quorum.staying))
         self._global_batch = batching.global_batch(workers)
+        self._planner.plan(
+            replicas=workers, global_batch=self._global_batch, accumulation=self._steps_per_update
+        )
         with self._reading():
             self._begin_period(workers, has_steps=self._advance_epoch(workers))
         self._end_sync_point()
@@ -708,6 +730,7 @@ class PeriodicStrategy(SyncStrategy):
         rank = quorum.staying.index(quorum.me) if has_lease else None
         self.lease = WorkerLease.empty(split.steps) if rank is None else split.lease(rank)
         self._leased = split.positions
+        self._is_last_period = bool(self._leased) and self._ends_last_epoch(split, workers)
         leased = self._leased.size if self._source.ends_early else 0
         self.executor.clock.restart(quorum.membership.token, self._global_batch, leased)
         local_batch = 1 if rank is None else split.sizes[rank]
@@ -725,6 +748,17 @@ class PeriodicStrategy(SyncStrategy):
             log_degenerate(recorder, rounds, quorum.membership.workers, self.progress.step)
         self._reported_workers = quorum.membership.workers
         self._checkpoint_due = quorum.is_checkpoint_due and self.session.member.is_writer
+
+    def _ends_last_epoch(self, split: LeaseSplit, workers: int) -> bool:
+        """Whether the run has no step left after these leases."""
+        source, ledger = self._source, self.accounts.ledger
+        assert ledger is not None
+        if self.progress.epoch + 1 != self.session.length.max_epochs:
+            return False
+        if source.ends_early:
+            is_at_limit = split.steps >= source.steps_left
+            return is_at_limit or source.is_exhausted(workers, after=self._leased.size)
+        return ((ledger.late | ledger.free) - self._leased).size < source.multiple
 
     @property
     def _steps_per_update(self) -> int:

@@ -58,7 +58,7 @@ class RunStart:
             elif kind == "describe":
                 self._take_description(event.get("config", {}))
             elif kind == "next_fleet":
-                registry.state.first_step = None
+                registry.state.forget_fleet()
         self._is_first_size_unknown = bool(self._described) and not self._starts
 
     @property
@@ -144,6 +144,9 @@ class RunStart:
 
     def _take_description(self, described: Mapping[str, Any]) -> None:
         self._described = described
+        # Up to 0.7 the key is missing, and the run has trained with the classes' defaults.
+        if (chosen := described.get("chosen_sync", {})) is not None:
+            self._registry.state.chosen_sync = chosen
         # Each group has a first step and a seed of its own.
         if described.get("first_step") and self._registry.groups is None:
             self._registry.state.first_step = described["first_step"] | {"seed": described["seed"]}

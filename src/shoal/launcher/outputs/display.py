@@ -15,6 +15,7 @@ from typing import Any
 from shoal._support.format import format_duration
 from shoal.launcher.membership.records import WorkerRecord, get_number, group_sizes
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
+from shoal.launcher.outputs.rounds import describe_rounds
 
 RATE_SECONDS = 10.0
 RATE_STEPS = 20
@@ -302,6 +303,8 @@ def describe_finish(summary: Row) -> str:
         return f"Finished in {format_duration(summary['seconds'])}, with {restarts}."
     steps, samples, seconds = (summary[key] for key in ("steps", "samples_used", "seconds"))
     text = f"Finished after {steps:,} steps on {samples:,} samples, in {format_duration(seconds)}."
+    if rounds := summary.get("rounds"):
+        text += f" {describe_rounds(rounds)}"
     if periods := summary.get("wanted_workers"):
         wanted = " → ".join(str(period["wanted"]) for period in periods)
         actual = " → ".join(f"{period['mean_workers']:.1f}" for period in periods)

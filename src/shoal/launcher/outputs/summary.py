@@ -32,6 +32,7 @@ from shoal.launcher.outputs.lineage import (
 from shoal.launcher.outputs.local_steps import LocalSteps, ReadMetrics
 from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
+from shoal.launcher.outputs.rounds import summarize_rounds
 from shoal.launcher.outputs.worker_time import summarize_worker_time
 from shoal.launcher.rundir import read_events
 
@@ -187,6 +188,7 @@ def build_summary(
     goal = check_goal(run_dir, events, chain) if has_advice else None
     noise = summarize_noise(metrics, chain) if has_advice else None
     attempts = list_attempts(events)
+    rounds = summarize_rounds([e for e in events if get_number(e, "time", 0) >= since])
     summary: dict[str, object] = {
         "run": run_dir.name,
         "seconds": round(_running_seconds(events), 3),
@@ -206,6 +208,7 @@ def build_summary(
         "respawns": len(_select(events, "respawn")),
         "events": [_without(event, "worker") for event in changes],
         **({"groups": groups} if groups else {}),
+        **({"rounds": rounds} if rounds else {}),
         "workers": {str(e["worker"]): e.get("code") for e in _select(events, "worker_exited")},
         "evaluations": _select(events, "evaluate"),
         **({"attempts": attempts} if attempts else {}),

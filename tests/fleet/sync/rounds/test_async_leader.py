@@ -238,6 +238,14 @@ def test_lock_in_is_reported_once_unless_the_leader_is_faster(
     assert [sum(e.kind == "lock_in" for e in worker.events) for worker in workers] == reports
 
 
+def test_a_worker_that_climbs_the_loss_reports_the_lock_in(fleet: Any) -> None:
+    first, second = fleet(2)
+    for turn in range(12):
+        second.turn(1.0, loss=1.0)
+        first.turn(1.0, loss=2.0 * 3**turn)
+    assert [e.values["worker"] for e in first.events if e.kind == "lock_in"] == [1]
+
+
 def test_a_lead_within_the_recent_progress_is_no_lock_in(fleet: Any) -> None:
     first, second = fleet(2)
     for time in range(14):

@@ -49,6 +49,9 @@ class GroupSyncDriver(SyncDriver):
             transport=transport,
             wire=self._wire,
         )
+        staged.choice = copy.copy(self.choice)
+        staged.totals = copy.copy(self.totals)
+        staged.ends_on_mean = self.ends_on_mean
         staged.score.probe = self.score.probe
         # The copy counts traffic separately. Members adopt its counts with the result.
         staged._count_from(self._counted())

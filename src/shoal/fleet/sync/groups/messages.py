@@ -27,6 +27,7 @@ class GroupReport(Message):
         operation: The :data:`InterGroupOp` that it came for.
         entered: It has synced with the other groups before.
         ended: It has left its loop over the epochs.
+        is_trained: It has made its last step, unless it takes over another group's samples.
         waits: It has finished its part, and stays in the epoch until ``trainable`` is covered.
         trainable: The positions that it could take over: those of its epoch, and of earlier epochs if it
             can read them again.
@@ -43,6 +44,7 @@ class GroupReport(Message):
     operation: str = "round"
     entered: bool = True
     ended: bool = False
+    is_trained: bool = False
     waits: bool = False
     trainable: Coverage = EMPTY
     trained: Coverage = EMPTY

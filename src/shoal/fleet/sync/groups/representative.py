@@ -288,11 +288,13 @@ class GroupRepresentative:
         own.traffic.nodes |= follower.rounds.traffic.nodes  # of the round that began a download
         follower.rounds = own
         before = dict(own.traffic.payload_bytes)
-        with self.worker_state.lock if own.verifies else contextlib.nullcontext():
+        lock = self.worker_state.lock if own.verifies else contextlib.nullcontext()
+        with lock, own.totals.counting_bytes(own.traffic):
             events = follower.apply_arrived()
             if own.is_due:
                 store.record_trained(own.coverage - self._surviving)
                 events += follower.run_round()
+                own.totals.count += 1
         own.coverage |= store.trained
         connection.meter.look()
         rows = [event_row(event, follower.names) | {"own": True} for event in events]
@@ -349,7 +351,9 @@ class GroupRepresentative:
         if self.store is not None and connection.groups:
             own.coverage |= self.store.trained  # of the snapshots that this group may download
         own.early = connection.early
-        worker_state = own.report()
+        worker_state = own.report(
+            has_ended=report.is_trained or report.ended, ends_run=report.stopped
+        )
         if report.is_new and self.rounds.rule.capabilities.replaces_nonfinite:
             worker_state = replace(worker_state, score=inf)
         sync_point = connection.world.start_sync_point(worker_state.encode() | report.encode())

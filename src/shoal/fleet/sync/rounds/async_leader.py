@@ -39,6 +39,7 @@ from shoal.fleet.sync.rounds.exchange import (
     worker_number,
 )
 from shoal.fleet.sync.rounds.messages import LeaderStatus, Message
+from shoal.fleet.sync.rounds.score import drop_explained_lock_in
 from shoal.sync.base import Event
 from shoal.sync.scoring import RECALLED_SCORES, choose_leader, recall_score
 from shoal.sync.traffic import SCORE_BYTES
@@ -135,6 +136,7 @@ class AsyncLeaderFollower(AsyncRounds):
         self._clock = clock
         self._history: list[tuple[float, float]] = []  # the time and score of the latest rounds
         self._steps: dict[int, int] = {}  # by worker number, as last posted
+        self._noise: dict[int, float | None] = {}
         self._published = 0
         self._group_of: dict[str, int] = {}
         # The round that awaits snapshots, and its remaining downloads. The first of them is running,
@@ -191,6 +193,7 @@ class AsyncLeaderFollower(AsyncRounds):
             raise
         self.names |= {worker_number(name): name for name in known}
         self._steps = {worker_number(name): status.steps for name, status in statuses.items()}
+        self._noise = {worker_number(name): status.noise for name, status in statuses.items()}
         groups = [self._group_of.get(name, 0) for name in known]
         exchange = SnapshotExchange(known, self._name, scores, groups)
         has_groups = len(set(groups)) > 1
@@ -233,7 +236,11 @@ class AsyncLeaderFollower(AsyncRounds):
             compared = recall_against(statuses)
         key = self._publish() if leads else ""
         status = LeaderStatus(
-            score=score, key=key, address=self._server.address, steps=rounds.steps
+            score=score,
+            key=key,
+            address=self._server.address,
+            steps=rounds.steps,
+            noise=rounds.score.noise,
         )
         self._status_store.post(status.encode())
         statuses[self._name] = replace(status, score=compared)
@@ -289,9 +296,10 @@ class AsyncLeaderFollower(AsyncRounds):
             return tuple(event for event in events if event.kind != "lock_in")
         # The posts of equal workers are a period apart, and their scores differ by the progress since.
         scores = [score for _, score in self._history if isfinite(score)]
-        return self.rounds.score.drop_explained_lock_in(
+        return drop_explained_lock_in(
             events,
             self._steps,
+            self._noise,
             shards=self.rounds.shards,
             slack_steps=self.rounds.rule.period or 0,
             slack_loss=max(scores) - scores[-1] if scores else 0.0,

@@ -36,6 +36,7 @@ from shoal.distributed.transfer.client import FetchedSnapshot, fetch, latest
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import ShoalError
+from shoal.fleet.sync.rounds.choice import RuleChoice
 from shoal.fleet.sync.rounds.messages import ReplicaReport
 from shoal.sync.sparse_loco import SparseLoCo, SparseLoCoState
 from shoal.sync.stacked import Stacked
@@ -71,8 +72,8 @@ class OuterState:
 class CenterJoin:
     """Both sides of the protocol: a member serves its rounds, and a joiner follows them."""
 
-    def __init__(self, rule: SparseLoCo, world: ElasticWorld, server: WeightServer) -> None:
-        self._rule = rule
+    def __init__(self, choice: RuleChoice, world: ElasticWorld, server: WeightServer) -> None:
+        self._choice = choice
         self._world = world
         self._server = server
         self._outer: OuterState | None = None  # the newest that this worker has
@@ -80,6 +81,11 @@ class CenterJoin:
         self._served_rounds: deque[int] = deque()
         self._coverage = EMPTY
         self._is_prefetching = False
+
+    @property
+    def _rule(self) -> SparseLoCo:
+        assert isinstance(self._choice.rule, SparseLoCo)
+        return self._choice.rule
 
     # A member's side
 
@@ -104,7 +110,7 @@ class CenterJoin:
             self._server.withdraw(f"{_OUTER}{previous.rounds}")
 
     def withdraw(self) -> None:
-        """Stop serving, because this worker has loaded a state whose rounds may have been others."""
+        """Stop serving, because this worker's outer state no longer follows from the served rounds."""
         if self._outer is not None:
             self._server.withdraw(f"{_OUTER}{self._outer.rounds}")
         while self._served_rounds:
@@ -156,7 +162,9 @@ class CenterJoin:
                 notes = self._world.fetch_last_notes()
                 if not notes or self._is_cancelled():
                     return
-                addresses = [ReplicaReport.decode(note).address for note in notes]
+                reports = [ReplicaReport.decode(note) for note in notes]
+                self._choice.agree(report.choice for report in reports)
+                addresses = [report.address for report in reports]
                 # The last rank is least likely to share its link with the supervisor.
                 self._download(addresses[(-1 - attempt) % len(addresses)], addresses)
                 return

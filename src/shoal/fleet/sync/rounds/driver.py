@@ -21,16 +21,19 @@ from torch import Tensor
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import DivergedError, UsageError
+from shoal.fleet.sync.rounds.choice import RuleChoice
 from shoal.fleet.sync.rounds.collectives import MessageGather
 from shoal.fleet.sync.rounds.exchange import FleetExchange, SnapshotExchange, worker_number
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.sync.rounds.messages import ReplicaReport
 from shoal.fleet.sync.rounds.parameter_server import ParameterServer
-from shoal.fleet.sync.rounds.score import WorkerScore
+from shoal.fleet.sync.rounds.score import WorkerScore, drop_explained_lock_in
+from shoal.fleet.sync.rounds.totals import RoundTotals
 from shoal.fleet.sync.rounds.transport import BroadcastTransport, LeaderLost
 from shoal.sync.asynchronous import sync_with_server
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
+from shoal.sync.last_round import without_outer_step
 from shoal.sync.leader import Leader
 from shoal.sync.leader_gated import EARLIER_MARGIN, LeaderGated
 from shoal.sync.policies import AuxiliaryState, Tensors, apply_policies, merge_statistics
@@ -60,7 +63,10 @@ class SyncDriver:
         transport: BroadcastTransport,
         wire: Wire,
     ) -> None:
-        self.rule = rule
+        self.choice = RuleChoice(rule)
+        self.totals = RoundTotals()
+        self.ends_on_mean = True
+        """Whether the last round only averages. A run that 0.7 or earlier began keeps its outer step."""
         self.flat = flat
         self.transport = transport
         self.coverage = EMPTY
@@ -96,6 +102,11 @@ class SyncDriver:
         self._state: Any = None
         self._last_exchange: Exchange = Stacked(1)
         self._awaits_admission = False
+
+    @property
+    def rule(self) -> SyncRule[Any]:
+        """The run's rule."""
+        return self.choice.rule
 
     @property
     def steps(self) -> int:
@@ -233,7 +244,7 @@ class SyncDriver:
     number = staticmethod(worker_number)
     """Maps a participant's name to its number in ``Exchange.members``."""
 
-    def report(self) -> ReplicaReport:
+    def report(self, *, has_ended: bool = False, ends_run: bool = False) -> ReplicaReport:
         """Score this replica and describe it for a sync point."""
         early = self.early
         is_sent = early and self._state and early.holds(self.rule.next_messages(self._state))
@@ -242,7 +253,11 @@ class SyncDriver:
             prepared=self.prepared,
             early=early.key if early and is_sent else "",
             score=self.score.report(self._state, shards=self.shards),
+            noise=self.score.noise if self.rule.capabilities.follows_leader else None,
             since=self.since,
+            choice=self.choice.encode(),
+            has_ended=has_ended,
+            ends_run=ends_run,
             lr=self.score.signals.lr,
             address=self.transport.address,
             server_version=-1 if self.server_state.value is None else self.server_state.version,
@@ -253,7 +268,7 @@ class SyncDriver:
         )
 
     def exchange(self, sync_point: SyncPoint, joiners: frozenset[str], key: str) -> FleetExchange:
-        """Create the exchange for a sync point, and adopt the peers' layout of weights and momentum."""
+        """Create the exchange for a sync point, and adopt the peers' settings and layout of weights."""
         self.transport.begin_sync()
         exchange = FleetExchange(
             self._world,
@@ -267,6 +282,7 @@ class SyncDriver:
             groups=self.rule.capabilities.groups,
             number=self.number,
         )
+        self.choice.agree(report.choice for report in exchange.known.values())
         is_new = sync_point.membership.names[exchange.ranks[0]] in joiners
         for name, report in exchange.known.items():
             if is_new and report.size != self.flat.initial_size:
@@ -305,6 +321,8 @@ class SyncDriver:
     def round(self, exchange: FleetExchange) -> tuple[Event, ...]:
         """Run a synchronous round and return its events. A failed round changes nothing.
 
+        If no training follows, the round only averages. The reports decide that, so all members agree.
+
         Raises:
             ExchangeFailed: A peer failed.
             DivergedError: No worker can lead, or the round produced non-finite weights.
@@ -316,8 +334,13 @@ class SyncDriver:
             gives_x=self._can_overwrite_weights(exchange),
         )
         exchange.early = self.early
-        outcome, aux_state = self._attempt(exchange, signals)
-        exchange.confirm()
+        reports = exchange.known.values()
+        is_last = any(one.ends_run for one in reports) or all(one.has_ended for one in reports)
+        is_last &= self.ends_on_mean
+        rule = without_outer_step(self.rule) if is_last else self.rule
+        with self.totals.counting_bytes(self.traffic):
+            outcome, aux_state = self._attempt(rule, exchange, signals)
+            exchange.confirm()
         if not self.rule.capabilities.recovers_nonfinite and not bool(finite_rows(outcome.x).all()):
             raise DivergedError(
                 f"The weights are not finite after the round of {self.rule.name} at step {self.steps}, "
@@ -328,13 +351,17 @@ class SyncDriver:
         self._merge_coverage(exchange)
         _record_leader(self, outcome, exchange)
         self._apply_outcome(outcome, aux_state)
-        if self.center_join is not None and exchange.gathered is not None:
+        self.totals.count += outcome.is_round
+        if self.center_join is not None and is_last:  # A joiner would replay it with an outer step.
+            self.center_join.withdraw()
+        elif self.center_join is not None and exchange.gathered is not None:
             self.center_join.publish(self._state, exchange.gathered, self.list_merged(exchange))
         if self.rule.capabilities.overlaps:
             self.prepared = self.coverage
             self.early = exchange.send_early(self.rule.next_messages(self._state))
         steps = {self.number(name): report.since for name, report in exchange.reports.items()}
-        return self.score.drop_explained_lock_in(outcome.events, steps, shards=self.shards)
+        noise = {self.number(name): report.noise for name, report in exchange.reports.items()}
+        return drop_explained_lock_in(outcome.events, steps, noise, shards=self.shards)
 
     def list_merged(self, exchange: FleetExchange) -> Coverage:
         """Return the positions that survive any departure after a round."""
@@ -453,6 +480,9 @@ class SyncDriver:
             state = self.rule.state_dict(remap_rows(self._state, [0], joined=[0]))
         return {
             **self._describe(),
+            **({} if self.choice.given is None else {"choice": self.choice.state_dict()}),
+            "ends_on_mean": self.ends_on_mean,
+            "totals": self.totals.state_dict(),
             "state": state,
             "coverage": (self.leader_snapshot or self).coverage.encode(),
             "server": self.server_state.state_dict(),
@@ -464,8 +494,10 @@ class SyncDriver:
         """Return what must be the same in every worker's state."""
         return {"rule": self.rule.name, "settings": self.rule.settings(), "wire": self._wire}
 
-    def check_settings(self, values: Mapping[str, Any]) -> None:
-        """Raise UsageError if a state's rule, settings or wire format differ."""
+    def take_settings(self, values: Mapping[str, Any]) -> None:
+        """Take the settings that a state has chosen. Raise UsageError if any others differ."""
+        if values["rule"] == self.rule.name:
+            self.choice.load_state_dict(values.get("choice"))
         for name, own in self._describe().items():
             if values[name] != own and not self._differs_by_default_margin(values[name], own):
                 raise UsageError(
@@ -479,11 +511,13 @@ class SyncDriver:
         return is_measured and isinstance(own, dict) and stored == own | {"margin": EARLIER_MARGIN}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """Load a state that passes :meth:`check_settings`."""
-        self.check_settings(values)
+        """Load a state that passes :meth:`take_settings`."""
+        self.take_settings(values)
         if self._differs_by_default_margin(values["settings"], self.rule.settings()):
             assert isinstance(self.rule, LeaderGated)
-            self.rule = replace(self.rule, margin=EARLIER_MARGIN)
+            self.choice.rule = replace(self.rule, margin=EARLIER_MARGIN)
+        self.ends_on_mean = values.get("ends_on_mean", False)
+        self.totals.load_state_dict(values.get("totals", {}))
         indices = sorted({*self.flat.initial_indices, *values.get("unfrozen", ())})
         if indices != self.flat.indices:
             self.flat.select(indices)
@@ -531,7 +565,7 @@ class SyncDriver:
         return self.flat.allows_in_place and is_known and not travels and not self.sends_momentum
 
     def _attempt(
-        self, exchange: FleetExchange, signals: Signals
+        self, rule: SyncRule[Any], exchange: FleetExchange, signals: Signals
     ) -> tuple[Outcome[Any], AuxiliaryState | None]:
         """Run a round, retrying once with the next best worker if the leader fails.
 
@@ -540,7 +574,7 @@ class SyncDriver:
         """
         while True:
             try:
-                outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
+                outcome = rule.exchange_round(self._state, self.flat.x, exchange, signals)
                 return outcome, self._apply_policies(outcome, exchange)
             except LeaderLost as error:
                 if self.verifies or self.rule.center_at == "state":

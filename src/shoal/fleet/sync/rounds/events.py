@@ -82,7 +82,7 @@ def log_pull(recorder: RunRecorder, rounds: SyncDriver, *, lr: float, step: int)
 def log_totals(
     recorder: RunRecorder, rounds: SyncDriver, meter: SocketMeter, *, step: int, trigger: str
 ) -> None:
-    """Log the fleet's total payload and this worker's socket bytes."""
+    """Log the rounds' totals, the fleet's total payload and this worker's socket bytes."""
     totals = rounds.traffic
     recorder.event(
         {
@@ -90,6 +90,10 @@ def log_totals(
             "step": step,
             "rule": rounds.rule.name,
             "trigger": trigger,
+            "count": rounds.totals.count,
+            "round_bytes": rounds.totals.payload_bytes,
+            "round_seconds": round(rounds.totals.seconds, 4),
+            "training_seconds": round(rounds.totals.training_seconds, 4),
             "payload_bytes": totals.total_bytes(),
             "payload_by_link": dict(totals.payload_bytes),
             "payload_by_kind": dict(totals.sent_bytes),

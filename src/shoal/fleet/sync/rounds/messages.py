@@ -61,7 +61,11 @@ class ReplicaReport(Message):
         prepared: Under a rule that overlaps, those of them that its message for this round accounts for.
         early: The key of the transfer by which it has already sent that message.
         score: Its score, or None if the rule uses none.
+        noise: How far the noise of its training loss may move that score, or None if it cannot tell.
         since: Its steps since the last round.
+        choice: The settings that it has chosen for ``--sync``, as ``RuleChoice`` encodes them.
+        has_ended: Whether its training is over, unless a failure frees more samples.
+        ends_run: Whether the training of all replicas ends at this sync point.
         lr: The learning rate of its last step.
         address: ``HOST:PORT`` of its weight server.
         server_version: The pushes in its copy of the parameter server, or -1 without one.
@@ -75,7 +79,11 @@ class ReplicaReport(Message):
     prepared: Coverage = EMPTY
     early: str = ""
     score: float | None = None
+    noise: float | None = None
     since: int = 0
+    choice: str = ""
+    has_ended: bool = False
+    ends_run: bool = False
     lr: float | None = None
     address: str = ""
     server_version: int = -1
@@ -165,12 +173,14 @@ class LeaderStatus(Message):
         score: Its score, or None before its first round.
         key: The snapshot that has this score, if it has published one at ``address``.
         steps: Its optimizer steps.
+        noise: See :class:`ReplicaReport`.
     """
 
     score: float | None = None
     key: str = ""
     address: str = ""
     steps: int = 0
+    noise: float | None = None
 
 
 @dataclass(frozen=True)

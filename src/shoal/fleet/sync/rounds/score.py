@@ -98,31 +98,11 @@ class WorkerScore:
             return self.probe.score()
         return window_score(list(self.losses)) if self.losses else UNKNOWN
 
-    def drop_explained_lock_in(
-        self,
-        events: tuple[Event, ...],
-        steps: Mapping[int, int],
-        *,
-        shards: str,
-        slack_steps: int = 0,
-        slack_loss: float = 0.0,
-    ) -> tuple[Event, ...]:
-        """Drop a round's ``lock_in`` if a healthy worker would lead that often too.
-
-        It would if it makes the most ``steps``, or if its lead is within the noise of the loss. With fixed
-        shards, even a small lead may come from easier data. The slack allows for reports of different ages.
-        """
-        found: dict[str, Mapping[str, Any]] = {event.kind: event.values for event in events}
-        if "lock_in" not in found or "round" not in found:
-            return events
-        dominant = found["lock_in"]["worker"]
-        others = [count for worker, count in steps.items() if worker != dominant]
-        is_fastest = steps.get(dominant, 0) > max(others, default=0) + slack_steps
-        lead = found["round"].get("margin", inf) if found["round"].get("leader") == dominant else 0
-        is_small = not isfinite(lead) or lead <= estimate_margin(self.losses) + slack_loss
-        if is_fastest or (is_small and shards != "fixed"):
-            return tuple(event for event in events if event.kind != "lock_in")
-        return events
+    @property
+    def noise(self) -> float | None:
+        """How far the noise of the training loss may move this worker's score, if its losses tell."""
+        margin = estimate_margin(self.losses)
+        return margin if isfinite(margin) else None
 
     def _by_rule(self, state: Any, shards: str) -> float | None:
         signals = replace(self.signals, sound=self._finite())
@@ -143,6 +123,35 @@ class WorkerScore:
         if self._is_finite is None:
             self._is_finite = finite_rows(self._flat.x)
         return self._is_finite
+
+
+def drop_explained_lock_in(
+    events: tuple[Event, ...],
+    steps: Mapping[int, int],
+    noise: Mapping[int, float | None],
+    *,
+    shards: str,
+    slack_steps: int = 0,
+    slack_loss: float = 0.0,
+) -> tuple[Event, ...]:
+    """Drop a round's ``lock_in`` if a healthy worker would lead that often too.
+
+    It would if it makes the most ``steps``, or if its lead is within the ``noise`` of its own loss. Another
+    worker's noise proves nothing, because a faulty one's is large. With fixed shards, even a small lead may
+    come from easier data. The slack allows for reports of different ages.
+    """
+    found: dict[str, Mapping[str, Any]] = {event.kind: event.values for event in events}
+    if "lock_in" not in found or "round" not in found:
+        return events
+    dominant = found["lock_in"]["worker"]
+    others = [count for worker, count in steps.items() if worker != dominant]
+    is_fastest = steps.get(dominant, 0) > max(others, default=0) + slack_steps
+    lead = found["round"].get("margin", inf) if found["round"].get("leader") == dominant else 0
+    own_noise = noise.get(dominant)
+    is_small = not isfinite(lead) or (own_noise is not None and lead <= own_noise + slack_loss)
+    if is_fastest or (is_small and shards != "fixed"):
+        return tuple(event for event in events if event.kind != "lock_in")
+    return events
 
 
 LossSum = Callable[[nn.Module, Any], tuple[Any, Any]]

@@ -51,7 +51,7 @@ class RoundWorkerState(WorkerState):
         """Load a peer's snapshot, which may leave it to this worker to get the center."""
         if "center_join" in tree:
             rounds = tree["extra"][STATE_KEY]["rounds"]
-            self.rounds.check_settings(rounds)
+            self.rounds.take_settings(rounds)
             assert self.rounds.center_join is not None
             self.rounds.center_join.restore_omitted(tree, rounds)
             self.executor.managed_optimizer.fill_omitted_state(tree["optimizer"])

@@ -1,0 +1,99 @@
+"""Fit a sync rule to the run's planned length, and tell the user what it trains with."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from shoal.distributed.control.overrides import RunOverrides, format_sync, parse_sync
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.session.length import count_run_steps
+from shoal.fleet.sync.rounds.driver import SyncDriver
+from shoal.sync.defaults import Shortfall, find_shortfall
+
+_log = logging.getLogger(__name__)
+
+
+class RoundPlanner:
+    """Chooses the keys that ``--sync`` leaves out, and warns if given ones allow too few rounds."""
+
+    def __init__(self, session: WorkerSession, rounds: SyncDriver) -> None:
+        self._session = session
+        self._rounds = rounds
+        self._option = RunOverrides.from_environment().sync
+        self._has_updated = False
+        self._described: dict[str, Any] | None = None
+        self._describe_rule()
+
+    def plan(self, *, replicas: int, global_batch: int, accumulation: int) -> None:
+        """Set the provisional rule, from what all workers know at a sync point."""
+        if not self._rounds.choice.is_made:
+            updates = self._count_updates(global_batch, accumulation)
+            self._rounds.choice.plan(updates=updates, workers=replicas, is_final=False)
+        self._describe_rule()
+
+    def follow_update(
+        self, *, replicas: int, global_batch: int, accumulation: int, is_primary: bool
+    ) -> None:
+        """Make the choice after the run's first update, and report it whenever it is new to this worker.
+
+        Args:
+            replicas: The workers, or the groups.
+            accumulation: The steps of the fleet that make one update.
+        """
+        choice = self._rounds.choice
+        if self._has_updated and choice.settings == self._described:
+            return
+        updates = self._count_updates(global_batch, accumulation)
+        is_new_choice = not choice.is_made
+        choice.plan(updates=updates, workers=replicas, is_final=True)
+        self._described = choice.settings
+        if self._describe_rule():
+            self._session.steps.describe()
+        if is_primary and choice.settings:
+            self._announce(updates, replicas, is_new=is_new_choice)
+        # A resumed run can no longer change its rule.
+        is_start = not self._has_updated and self._rounds.steps <= 1
+        self._has_updated = True
+        if is_primary and is_start and updates is not None and replicas > 1:
+            self._warn(updates, replicas)
+
+    def _count_updates(self, global_batch: int, accumulation: int) -> int | None:
+        session = self._session
+        steps = count_run_steps(session.length, session.epochs.source, global_batch)
+        return max(1, steps // accumulation) if steps else None
+
+    def _describe_rule(self) -> bool:
+        """Put the rule into the run's description, and return whether that has changed."""
+        choice, settings = self._rounds.choice, self._session.settings
+        before = dict(settings)
+        settings["sync"] = repr(choice.rule)
+        if choice.given is not None:
+            settings["chosen_sync"] = choice.settings if choice.is_made else None
+        return settings != before
+
+    def _announce(self, updates: int | None, replicas: int, *, is_new: bool) -> None:
+        if not is_new:
+            reason = "which the run has chosen"
+        elif updates is None:
+            reason = "since the run's length is unknown"
+        else:
+            unit = "worker" if self._session.steps.are_local else "group"
+            reason = f"chosen for {updates:,} updates on {replicas} {unit}{'s' * (replicas != 1)}"
+        assert self._option is not None
+        name, given = parse_sync(self._option)
+        option = format_sync(name, self._rounds.choice.settings | given)
+        text = f"Training with --sync {option}, {reason}."
+        self._session.recorder.notify({"kind": "note", "text": text}, text)
+
+    def _warn(self, updates: int, replicas: int) -> None:
+        shortfall = find_shortfall(self._rounds.rule, updates=updates, workers=replicas)
+        if shortfall is not None:
+            _log.warning("%s %s", shortfall.problem, self._suggest(shortfall))
+
+    def _suggest(self, shortfall: Shortfall) -> str:
+        if self._option is None:
+            arguments = ", ".join(f"{key}={value}" for key, value in shortfall.better.items())
+            return f"Pass {arguments} to {type(self._rounds.rule).__name__}."
+        name, given = parse_sync(self._option)
+        return f"Use --sync {format_sync(name, given | shortfall.better)}."

@@ -1,0 +1,72 @@
+"""The settings that a run chooses for the keys that ``--sync`` leaves out.
+
+A plain loop shows its accumulation only with its first update, so that is when a worker makes its choice.
+Until then its rule is provisional.
+
+Invariant: the members of a round have the same rule. Each reports its choice at every sync point, and all
+take the first one before they use the rule. So it does not matter if their plans have differed, as those of
+unequal groups do, or if the worker that chose has died. The choice is a part of the state, and the launcher
+keeps it for workers that start without any state, so no worker of the run chooses again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from shoal.sync.base import SyncRule
+from shoal.sync.defaults import choose_settings
+
+
+class RuleChoice:
+    """Holds a run's rule, whose settings may depend on the run's length.
+
+    Args:
+        rule: The script's rule, or the one that ``--sync`` has for a run of unknown length.
+        given: The rule's settings in ``--sync``. None keeps ``rule`` as it is.
+
+    Attributes:
+        settings: The chosen ones.
+        is_made: Whether they are final.
+    """
+
+    def __init__(self, rule: SyncRule[Any], given: Mapping[str, Any] | None = None) -> None:
+        self.rule = rule
+        self.given = given
+        self.settings: dict[str, Any] = {}
+        if given is not None:
+            self.settings = choose_settings(rule.name, given, updates=None, workers=1)
+        self.is_made = given is None
+
+    def plan(self, *, updates: int | None, workers: int, is_final: bool) -> None:
+        """Choose the settings for ``updates`` on each worker, unless the choice is made."""
+        if self.given is not None and not self.is_made:
+            chosen = choose_settings(self.rule.name, self.given, updates=updates, workers=workers)
+            self.take(chosen, is_final=is_final)
+
+    def take(self, settings: Mapping[str, Any], *, is_final: bool = True) -> None:
+        """Use these settings. A key that is neither given nor among them has its class's default."""
+        if self.given is None:
+            return
+        self.is_made = is_final
+        if settings != self.settings:
+            self.settings = dict(settings)
+            self.rule = type(self.rule)(**{**settings, **self.given})
+
+    def encode(self) -> str:
+        """Return the choice for a sync point, or "" if there is none."""
+        return json.dumps(self.settings) if self.is_made and self.settings else ""
+
+    def agree(self, reported: Iterable[str]) -> None:
+        """Take the first choice among the members' reports."""
+        if first := next(filter(None, reported), None):
+            self.take(json.loads(first))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"settings": dict(self.settings), "is_made": self.is_made}
+
+    def load_state_dict(self, values: Mapping[str, Any] | None) -> None:
+        """Load the run's choice. Up to 0.7 there was none, and the classes' defaults applied."""
+        values = values or {"settings": {}, "is_made": True}
+        self.take(values["settings"], is_final=values["is_made"])
