@@ -44,9 +44,9 @@ def test_round_has_the_traffic_of_the_rule(rule, size, hops):
 @pytest.mark.parametrize(
     ("link", "verdict", "period"),
     [
-        ("10kbit", "one worker wins.", 102),
-        ("100mbit", "one worker wins, unless SparseLoCo(sync_every=2) on 4 workers", 85),
-        ("100gbe", "all-reduce on 4 workers wins.", 1),
+        ("10kbit", "one worker wins.", 34),
+        ("100mbit", "one worker wins, unless SparseLoCo(sync_every=16) on 4 workers", 34),
+        ("100gbe", "all-reduce on 4 workers wins.", 16),
     ],
 )
 def test_verdict_and_period(link, verdict, period):
@@ -57,6 +57,16 @@ def test_verdict_and_period(link, verdict, period):
     assert list(periods.values()) == [None, 1, period, period]
     (row,) = (line for line in format_rules(advice) if line.startswith("sparse_loco"))
     assert "at least 408" in row
+
+
+@pytest.mark.parametrize(("link", "is_longer"), [("1mbit", True), ("100mbit", False)])
+def test_a_period_above_that_of_sync_is_named_with_its_cost(link, is_longer):
+    advice = compare_rules(link=link, **JOB)
+    notes = [note for note in advice.notes if "alone would choose a period of 16" in note]
+    assert [("period of 34" in note, "worse model" in note) for note in notes] == [
+        (True, True)
+    ] * is_longer
+    assert f"--sync sparse_loco:sync_every={34 if is_longer else 16} " in advice.command
 
 
 def test_two_runs_give_the_fastest_period():
@@ -81,7 +91,7 @@ def test_study_compares_rules_if_the_link_is_slow(tmp_path, capsys):
     alone, together, _, diloco, _ = advise("10mbit")["rules"]["options"]
     assert alone["seconds"] == pytest.approx(6500, rel=1e-3)
     assert together["seconds"] == pytest.approx(1700 * (1 + 150 / 1.17), rel=1e-3)
-    assert diloco["period"] == 425 and diloco["is_lower_bound"]
+    assert diloco["period"] == 141 and diloco["is_lower_bound"]
 
 
 @pytest.mark.slow

@@ -33,6 +33,7 @@ from shoal.study.advise.step_time import StepTime, parse_link
 from shoal.study.advise.steps import InconclusiveStudyError, StepsPredictor
 from shoal.study.studied_script import ScriptCommand
 from shoal.sync.base import Signals
+from shoal.sync.defaults import FEWEST_ROUNDS, choose_settings
 from shoal.sync.registry import RULES, by_name
 from shoal.sync.stacked import Stacked
 from shoal.sync.traffic import hops
@@ -40,10 +41,10 @@ from shoal.sync.traffic import hops
 SCALING_RULES = ("sparse_loco", "diloco", "local_sgd")
 """The rules to compare. Each takes ``sync_every``."""
 ROUND_SHARE = 0.1
-"""The time of the rounds, relative to that of the steps, at the period that is proposed first."""
+"""The time of the rounds, relative to that of the steps, above which a longer period is proposed."""
 DEFAULT_WORKERS = 4
 MAX_WORKERS = 1024
-_FEWEST_ROUNDS = 4
+_FEWEST_COMPARED_ROUNDS = 4
 _PROBE_ELEMENTS = 4096
 _ANY_SCRIPT = ("train.py",)
 _NEXT_STEP = (
@@ -170,9 +171,8 @@ def compare_rules(
             if not min(measured) < period < max(measured):
                 notes.append(f"The best period of {rule} is not between those run. Add another.")
         elif rule != "allreduce":
-            period = max(
-                round(min(seconds / step_seconds / ROUND_SHARE, steps / _FEWEST_ROUNDS)), 1
-            )
+            affordable = min(seconds / step_seconds / ROUND_SHARE, steps // FEWEST_ROUNDS)
+            period = max(round(affordable), _choose_period(rule, steps, workers))
         options.append(
             RuleOption(
                 rule=rule,
@@ -187,10 +187,13 @@ def compare_rules(
         )
     if any(option.is_lower_bound for option in options):
         notes.append(
-            f'"At least" assumes all-reduce\'s steps, which a rule rarely achieves. Its rounds then '
-            f"add {ROUND_SHARE:.0%} to the time, unless that leaves fewer than {_FEWEST_ROUNDS} of them."
+            f'"At least" assumes all-reduce\'s steps, which a rule rarely achieves. Its period is '
+            f"the one that --sync chooses, or a longer one at which the rounds add {ROUND_SHARE:.0%} to the "
+            f"time, as long as {FEWEST_ROUNDS} rounds remain."
         )
     fastest = min(options[2:], key=lambda option: option.seconds)
+    if fastest.is_lower_bound:
+        notes += _describe_longer_period(fastest, step_seconds)
     sync = f"{fastest.rule}:sync_every={fastest.period}"
     return LinkAdvice(
         headline=f"Over {link}, {_judge(options)}",
@@ -198,6 +201,23 @@ def compare_rules(
         notes=notes,
         command=shlex.join(["shoal", "run", "--workers", str(workers), "--sync", sync, *program]),
     )
+
+
+def _choose_period(rule: str, steps: float, workers: int) -> int:
+    return choose_settings(rule, {}, updates=round(steps), workers=workers)["sync_every"]
+
+
+def _describe_longer_period(option: RuleOption, step_seconds: float) -> list[str]:
+    """Say what the option saves and costs, if its period is longer than that of ``--sync RULE``."""
+    usual = _choose_period(option.rule, option.steps, option.workers)
+    if option.period is None or option.period <= usual:
+        return []
+    seconds = option.steps * (step_seconds + option.round_seconds / usual)
+    return [
+        f"--sync {option.rule} alone would choose a period of {usual:,}, and take at least "
+        f"{format_duration(seconds)}. The period of {option.period:,} saves that time, but gives a worse "
+        "model at equal steps."
+    ]
 
 
 def _judge(options: Sequence[RuleOption]) -> str:
@@ -243,10 +263,10 @@ def count_steps_to_common_loss(
     The moving average spans a tenth of the shortest run, and at least the longest ``period``.
     """
     shortest = min(map(len, losses))
-    if shortest < (least := _FEWEST_ROUNDS * period):
+    if shortest < (least := _FEWEST_COMPARED_ROUNDS * period):
         raise UsageError(
             f"A run has only {shortest:,} steps. Train each for at least {least:,}, which is "
-            f"{_FEWEST_ROUNDS} rounds at the longest period."
+            f"{_FEWEST_COMPARED_ROUNDS} rounds at the longest period."
         )
     width = max(shortest // 10, period)
     sums = [np.cumsum([0.0, *loss]) for loss in losses]
