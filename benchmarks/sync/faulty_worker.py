@@ -1,9 +1,10 @@
-"""Compare the output models of Leader, and LeaderGated with DiLoCo, with and without a faulty worker.
+"""Compare the output models of Leader, and the rules with each other, with and without faulty workers.
 
     python -m benchmarks.sync.faulty_worker
 
 The workers are the rows of one tensor. Each trains a small MLP on fresh samples from a random teacher. The
-rules see ``scale * loss + offset``, and the tables have the plain validation loss.
+rules see ``scale * loss + offset``, and the tables have the plain validation loss. Each rule has the
+settings that ``--sync`` chooses.
 """
 
 from __future__ import annotations
@@ -19,22 +20,25 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from shoal.sync import DiLoCo, Leader, LeaderGated, Signals, Stacked, SyncRule
+from benchmarks.sync.rules import create_rule
+from shoal.sync import Signals, Stacked
+from shoal.sync.last_round import without_outer_step
 from shoal.sync.output_models import estimate_margin, select_near
 from shoal.sync.scoring import choose_leader, window_score
 
 LAYERS = ((16, 32), (32, 32), (32, 8))
 RATES = {"SGD": 0.2, "AdamW": 0.005}
 LOCAL_BATCH = 16
-SYNC_EVERY = 32
 SEEDS = (1, 2, 3)
 UNITS = ((1.0, 0.0), (0.001, 0.0), (1000.0, 0.0), (1.0, 100.0), (0.001, -100.0))
 """Scales and offsets of the loss."""
+FAULTS = ((0, 1), (1, 30), (1, -1), (6, 30), (6, -1))
+"""How many of eight workers are faulty, and the factor on their rate."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """One training run. Worker 0 has ``factor`` times the rate, so a negative one climbs the loss."""
+    """One training run. The first ``faulty`` workers have ``factor`` times the rate, which may be negative."""
 
     optimizer: str
     factor: float = 1.0
@@ -42,6 +46,7 @@ class Job:
     workers: int = 8
     steps: int = 320
     decays: bool = True
+    faulty: int = 1
 
     def draw(self, generator: torch.Generator, *shape: int) -> tuple[Tensor, Tensor]:
         """Return inputs, and labels that are sampled from the teacher's probabilities."""
@@ -55,8 +60,9 @@ class Job:
         samples = self.draw(torch.Generator().manual_seed(10**6), 1, 4096)
         return float(compute_losses(row, *samples))
 
-    def train(self, rule: SyncRule[Any], scale: float = 1, offset: float = 0) -> tuple[Tensor, Any]:
-        """Return the workers' weights and the rule's state."""
+    def train(self, option: str, scale: float = 1, offset: float = 0) -> tuple[Tensor, Any]:
+        """Return the workers' weights and the rule's state, after training with ``--sync option``."""
+        rule = create_rule(option, updates=self.steps, workers=self.workers)
         generator = torch.Generator().manual_seed(1000 + self.seed)
         parts = [torch.randn((m + 1) * n, generator=generator) / (3 * m) ** 0.5 for m, n in LAYERS]
         x = torch.cat(parts).repeat(self.workers, 1)
@@ -72,7 +78,9 @@ class Job:
             losses = compute_losses(before, inputs[step], labels[step])
             (x.grad,) = torch.autograd.grad(losses.sum(), before)
             optimizer.step()
-            x[0] = before[0].detach().lerp(x[0], self.factor)
+            x[: self.faulty] = before.detach().lerp(x, self.factor)[: self.faulty]
+            if step + 1 == self.steps:
+                rule = without_outer_step(rule)
             signals = Signals(losses=losses.detach().double() * scale + offset)
             outcome = rule.after_step(state, x, exchange, signals)
             x.copy_(outcome.x)
@@ -89,9 +97,9 @@ def compute_losses(x: Tensor, inputs: Tensor, labels: Tensor) -> Tensor:
     return cross_entropy(inputs.transpose(1, 2), labels, reduction="none").mean(1)
 
 
-def compare_outputs(job: Job) -> tuple[float, float, list[float]]:
+def compare_outputs(job: Job, option: str = "leader") -> tuple[float, float, list[float]]:
     """Return the losses of the leader, the mean, and "near" in each unit. Leader trains alike in all."""
-    x, state = job.train(Leader(sync_every=SYNC_EVERY))
+    x, state = job.train(option)
     leader = choose_leader([*map(window_score, state.windows.tolist())], step=job.steps)
     near = []
     for scale, offset in UNITS:
@@ -102,8 +110,10 @@ def compare_outputs(job: Job) -> tuple[float, float, list[float]]:
     return job.validate(x[[leader]]), job.validate(x.mean(0, keepdim=True)), near
 
 
-def train_center(job: Job, kind: Any = LeaderGated, scale: float = 1, offset: float = 0) -> float:
-    return job.validate(job.train(kind(sync_every=SYNC_EVERY), scale, offset)[1].center)
+def train_center(
+    job: Job, option: str = "leader_gated", scale: float = 1, offset: float = 0
+) -> float:
+    return job.validate(job.train(option, scale, offset)[1].center)
 
 
 def train_with_scores_only(job: Job) -> float:
@@ -127,18 +137,20 @@ def main() -> None:
         losses = map(fmean, (leaders, means, map(fmean, nears)))
         print_row(optimizer, f"{factor}x", *losses, f"{worst:+.1%}")
     units = UNITS[0], UNITS[4], UNITS[2]
-    print_row("Optimizer", "Worker 0's rate", "DiLoCo", "Leader, near", "Scores only", *units)
-    for optimizer, factor in product(RATES, (1, 30, -1)):
+    rules = "diloco", "leader", "Random leader", "Scores only", *units
+    print_row("Optimizer", "Faulty workers", "Their rate", *rules)
+    for optimizer, (faulty, factor) in product(RATES, FAULTS):
         rows = [
             [
-                train_center(job, DiLoCo),
-                compare_outputs(job)[2][0],
+                train_center(job, "diloco"),
+                compare_outputs(job)[0],
+                compare_outputs(job, "random_leader")[0],
                 train_with_scores_only(job),
-                *(train_center(job, LeaderGated, *unit) for unit in units),
+                *(train_center(job, "leader_gated", *unit) for unit in units),
             ]
-            for job in (Job(optimizer, factor, seed) for seed in SEEDS)
+            for job in (Job(optimizer, factor, seed, faulty=faulty) for seed in SEEDS)
         ]
-        print_row(optimizer, f"{factor}x", *map(fmean, zip(*rows, strict=True)))
+        print_row(optimizer, faulty, f"{factor}x", *map(fmean, zip(*rows, strict=True)))
 
 
 if __name__ == "__main__":

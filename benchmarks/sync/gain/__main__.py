@@ -15,14 +15,14 @@ import torch
 from benchmarks.sync import gain
 from benchmarks.sync.gain.data import DATA
 from benchmarks.sync.gain.scripts import JUDGING, SCRIPTS, TUNING
-from benchmarks.sync.gain.simulated import Cell, RandomLeader, simulate_loss
-from shoal.fleet.overrides.imposed_sync import impose_sync
-from shoal.fleet.strategies.factory import RoundOptions
+from benchmarks.sync.gain.simulated import Cell, simulate_loss
+from benchmarks.sync.rules import create_rule
 from shoal.sync import SyncRule
 from shoal.sync.registry import RULES
 
 _RULES = ("diloco", "leader_gated", "sparse_loco", "local_sgd", "leader")
-OPTIONS = (*_RULES, "random_leader", *(RULES[name].__name__ for name in _RULES))
+_CLASSES = tuple(RULES[name].__name__ for name in _RULES)
+OPTIONS = (*_RULES, "random_leader", "diloco:sync_every=64", *_CLASSES)
 
 
 class LossCache:
@@ -43,17 +43,8 @@ class LossCache:
         return self._losses[key]
 
 
-def create_rule(option: str, cell: Cell) -> SyncRule[Any]:
-    """Return the rule of ``--sync option``, or a class with its defaults, or the control for ``leader``."""
-    for kind in RULES.values():
-        if option == kind.__name__:
-            return kind()
-    if option.startswith("random_"):
-        return RandomLeader(**vars(create_rule(option.removeprefix("random_"), cell)))
-    return impose_sync(option, RoundOptions())[0]
-
-
-def measure_gain(cache: LossCache, rule: SyncRule[Any], cell: Cell, seeds: int) -> float:
+def measure_gain(cache: LossCache, option: str, cell: Cell, seeds: int) -> float:
+    rule = create_rule(option, updates=cell.updates, workers=cell.workers)
     cells = [replace(cell, seed=seed) for seed in range(seeds)]
     alone = fmean(cache.measure(replace(one, workers=1), None) for one in cells)
     reduced = fmean(cache.measure(one, None) for one in cells)
@@ -81,7 +72,7 @@ def main() -> None:
     cache = LossCache()
     _print_row(["", "Mean", "Lowest", *(f"{c.script} {c.workers} x {c.updates}" for c in cells)])
     for option in arguments.sync:
-        gains = [measure_gain(cache, create_rule(option, c), c, arguments.seeds) for c in cells]
+        gains = [measure_gain(cache, option, cell, arguments.seeds) for cell in cells]
         _print_row([option, fmean(gains), min(gains), *gains])
 
 

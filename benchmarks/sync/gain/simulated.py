@@ -7,7 +7,6 @@ update, and ends after a number of them.
 from __future__ import annotations
 
 import math
-import random
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -19,7 +18,7 @@ from shoal.simulation.cluster import SimulatedCluster, forecast_rule
 from shoal.simulation.config import SimulationConfig
 from shoal.simulation.synchronous import SynchronousScheduler
 from shoal.simulation.training import WorkerSteps
-from shoal.sync import Independent, Leader, SyncRule
+from shoal.sync import Independent, SyncRule
 from shoal.sync.last_round import without_outer_step
 from shoal.sync.output_models import estimate_margin, select_near
 from shoal.sync.scoring import ScoringRule, choose_leader, window_score
@@ -33,15 +32,6 @@ class Cell:
     workers: int
     updates: int
     seed: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class RandomLeader(Leader):
-    """The control for ``Leader``: every round follows a worker that is drawn at random."""
-
-    def own_scores(self, state: Any, x: Any, signals: Any) -> list[float]:
-        draw = random.Random(f"{state.steps} {float(x[0, 0])}")
-        return [draw.random() for _ in x]
 
 
 class _ScriptScheduler(SynchronousScheduler):
@@ -72,8 +62,6 @@ class _ScriptScheduler(SynchronousScheduler):
         if output != "mean" and isinstance(rule, ScoringRule):
             windows = self.state.windows.tolist()
             scores = [window_score(losses) for losses in windows]
-            if isinstance(rule, RandomLeader):
-                scores = rule.own_scores(self.state, cluster.x, None)
             rows = [choose_leader(scores, step=len(self._rates))]
             if output == "near":
                 margins = [estimate_margin(losses) for losses in windows]
