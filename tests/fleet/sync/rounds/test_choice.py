@@ -14,9 +14,9 @@ from tests.fleet.sync.rounds.thread_fleet import ThreadFleet
 from tests.printed import list_printed
 
 
-class Endless(torch.utils.data.IterableDataset):
+class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
-        return iter(torch.ones(40, 1))
+        return iter(torch.ones(8, 1))
 
 
 def start(**options):
@@ -73,7 +73,7 @@ def test_an_unknown_length_is_named_with_its_values(caplog):
     model, _, fleet = start()
     with fleet:
         for _ in fleet.epochs(1):
-            train(model, fleet, fleet.batches(Endless(), local_batch=1))
+            train(model, fleet, fleet.batches(Stream(), local_batch=1))
     (line,) = list_choices(caplog)
     assert line.endswith("sync_every=16,wire=bf16, since the run's length is unknown.")
 
@@ -98,6 +98,7 @@ LOOPS = {
     "steps": (None, {"max_steps": 8}),
     "samples": (None, {"max_samples": 16}),
     "epochs": (2, {}),
+    "stream": (2, {}),
     "drop_last": (2, {"drop_last": True}),
     "limit_steps": (4, {"limit_steps": 2}),
 }
@@ -106,7 +107,7 @@ LOOPS = {
 @pytest.mark.parametrize("loop", LOOPS)
 def test_the_last_round_only_averages_however_the_length_is_given(loop):
     epochs, options = LOOPS[loop]
-    data = torch.ones(8 + (loop == "drop_last"), 1)
+    data = Stream() if loop == "stream" else torch.ones(8 + (loop == "drop_last"), 1)
     model, _, fleet = start(sync=DiLoCo(sync_every=4, outer_lr=1.0, outer_momentum=0.5))
     with fleet:
         if epochs is None:
