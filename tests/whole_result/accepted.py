@@ -218,8 +218,8 @@ RANDOM_STATE_FILES = Entry(
     _is_random_state_file,
 )
 DDP_RECORDS = Entry(
-    "Accelerate's notes about DDP",
-    "Accelerate neither opens the process group nor wraps the model.",
+    "DDP's wrapper",
+    "No framework opens the process group or wraps the model.",
     _is_ddp_record,
 )
 LOG_DIRECTORY = Entry(

@@ -66,6 +66,8 @@ def observe(place, trainer):
         counts = torch.bincount(torch.tensor(own, dtype=torch.long), minlength=24)
         total = module.all_gather(counts).view(-1, 24).sum(0)
         assert total.tolist() == trainer.strategy.reduce(counts, reduce_op="sum").tolist()
+        if trainer.world_size > 1:  # At most one rank has the first item.
+            assert trainer.strategy.reduce_boolean_decision(0 in own, all=False) == bool(total[0])
         return torch.repeat_interleave(total).tolist()
 
     def gather_objects(own):

@@ -789,8 +789,9 @@ class ShoalStrategy(SingleDeviceStrategy):
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the object of rank ``src``. Lightning's own calls are local: the run's state has those."""
         if is_called_by_lightning():
-            is_in_epochs = self._workers is not None and self._workers.shares
-            return self.reduce_boolean_decision(obj) if is_in_epochs and type(obj) is bool else obj
+            workers = self._workers
+            is_decision = workers and workers.shares and workers.is_sharded and type(obj) is bool
+            return self.reduce_boolean_decision(obj) if is_decision else obj
         values = dict(self._gather_for_script((self._rank, obj), "broadcast()"))
         has_peers = self._workers is not None and self._loop.trainer_run.fleet.workers > 1
         if src not in values or (has_peers and len(values) == 1):
@@ -804,10 +805,19 @@ class ShoalStrategy(SingleDeviceStrategy):
         return values.get(src, values[min(values)])
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
-        """Follow the primary if the model is sharded, since saving and validating then need all workers."""
-        if self._workers is None or not self._workers.is_sharded:
+        """Combine the workers' decisions in the script's calls.
+
+        Lightning's own callbacks decide by metrics that all workers share. If the model is sharded they
+        follow the primary, since saving and validating then need all workers.
+        """
+        if (workers := self._workers) is None:
             return decision
-        return self._workers.gather(bool(decision), call="a callback's decision")[0]
+        if workers.is_sharded:
+            return workers.gather(bool(decision), call="a callback's decision")[0]
+        if is_called_by_lightning():
+            return decision
+        decisions = workers.gather_shares(bool(decision))
+        return min(decisions) if all else max(decisions)
 
     def _gather_for_script(self, value: Any, call: str) -> list[Any]:
         """Before the fleet joins, the results are recorded for later workers."""
