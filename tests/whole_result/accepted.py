@@ -33,6 +33,7 @@ _EVALUATED = re.compile(
     r"(^|[-_/])(val|valid|validation|eval)($|[-_/])"
     r"|^(best_metric|best_model_score|best_score|current_score|kth_value|best_k_models)$"
 )
+_TRAINED = re.compile(r"(^|[-_/])(train|training)($|[-_/])|_epoch$")
 _EVALUATION_BATCH_HOOK = re.compile(
     r".*\.(validation_step|on_validation_batch_(start|end)|on_prediction_step"
     r"|on_(before|after)_batch_transfer|transfer_batch_to_device)"
@@ -144,6 +145,17 @@ def _is_train_loss(difference: Difference) -> bool:
     return _differ_in_figures(difference) and name in ("train_loss", "training_loss")
 
 
+def _is_training_metric(difference: Difference) -> bool:
+    """Whether it is a mean over an epoch's training batches, or another rank's latest metric."""
+    is_other_rank = (
+        difference.source.startswith("values") and difference.source != "values of rank 0"
+    )
+    is_shared = is_other_rank and "callback_metrics" in difference.keys
+    name = _get_last_name(difference)
+    is_mean = bool(_TRAINED.search(name)) and not name.endswith("_step")
+    return _differ_in_figures(difference) and (is_shared or is_mean)
+
+
 def _is_ddp_record(difference: Difference) -> bool:
     return any(difference.keys[-len(keys) :] == keys for keys in _DDP_RECORDS)
 
@@ -177,6 +189,10 @@ def _is_evaluation_share(difference: Difference) -> bool:
     if "epoch_loop.val_loop.batch_progress" in difference.keys:
         return difference.kind is Kind.CHANGED
     row = difference.row
+    is_outside_fit = row.get("call") in ("validate", "test", "predict") and "stage" in row
+    if is_outside_fit and _get_last_name(difference) == "torch.distributed":
+        # It is a Trainer for one device. Any other would differ in its own rank too.
+        return difference.actual == "rank 0 of 1"
     is_lightning = row.get("call") == "fit" and row.get("stage") in ("sanity_check", "validate")
     is_trainer = row.get("hook") == "callbacks.on_prediction_step"
     if not (is_lightning or is_trainer):
@@ -190,6 +206,10 @@ def _is_evaluation_share(difference: Difference) -> bool:
 
 
 def _is_evaluation_figure(difference: Difference) -> bool:
+    if "metric totals" in difference.keys:
+        return difference.kind in (Kind.CHANGED, Kind.EXTRA)
+    if "lr_schedulers" in difference.keys and difference.keys[-1] == "best":
+        return _differ_in_figures(difference)
     is_checkpoint = isinstance(difference.reference, str) and difference.reference.endswith(".ckpt")
     return _differ_in_figures(difference) and (is_checkpoint or _has_key(difference, _EVALUATED))
 
@@ -237,9 +257,16 @@ EVALUATION_SHARES = Entry(
 )
 EVALUATION_FIGURES = Entry(
     "An evaluation's figures",
-    "They are one process's, and count each sample once.",
+    "They are one process's, and count each sample once. So do the totals of saved metrics.",
     _is_evaluation_figure,
     option="evaluation",
+    is_specific=True,
+)
+TRAINING_METRICS = Entry(
+    "Lightning's training metrics",
+    "Without sync_dist, an epoch's mean still covers all workers, and their callbacks get the same values.",
+    _is_training_metric,
+    option="training-metrics",
     is_specific=True,
 )
 RANDOM_NUMBERS = Entry(
@@ -275,6 +302,6 @@ PARTIAL_MEANS = Entry(
 # The first entry that covers a difference takes it.
 ENTRIES = (
     *(TIMES, ROUNDING, TRAIN_LOSS, RANDOM_STATE_FILES, DDP_RECORDS, LOG_DIRECTORY, SAVE_HOOKS),
-    *(EVALUATION_SHARES, EVALUATION_FIGURES, PARTIAL_MEANS, ANOTHER_SIZE),
+    *(EVALUATION_SHARES, EVALUATION_FIGURES, TRAINING_METRICS, PARTIAL_MEANS, ANOTHER_SIZE),
     *(RANDOM_NUMBERS, STREAM_END, GATHERS),
 )

@@ -51,6 +51,16 @@ def read_content(paths: Sequence[Path]) -> Content:
         return Content(f"{path.stat().st_size} bytes with SHA-256 {digest}")
 
 
+def _group_totals(fields: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    """Put what a torchmetrics object has counted under one key, apart from its settings."""
+    if not {"_defaults", "_update_count"} <= fields.keys():
+        return fields
+    names = {*fields["_defaults"], "_update_count", "_forward_cache", "_computed"}
+    totals = {name: value for name, value in fields.items() if name in names}
+    settings = {name: value for name, value in fields.items() if name not in names}
+    return settings | {"metric totals": totals}
+
+
 def convert(value: Any, converted: dict[int, tuple[Any, Any]] | None = None) -> Any:
     """Return a loaded value as a tree. A container that occurs twice, as in a cycle, is converted once."""
     converted = {} if converted is None else converted
@@ -65,7 +75,7 @@ def convert(value: Any, converted: dict[int, tuple[Any, Any]] | None = None) -> 
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, Mapping | PickledObject):
-        fields = value.fields if isinstance(value, PickledObject) else value
+        fields = _group_totals(value.fields) if isinstance(value, PickledObject) else value
         mapping: dict[Any, Any] = {}
         converted[id(value)] = value, mapping
         for key, each in fields.items():
@@ -119,6 +129,7 @@ def _read_distributed_checkpoint(directory: Path) -> Content:
 def _read_events(path: Path) -> Iterator[dict[str, Any]]:
     from google.protobuf.json_format import MessageToDict
     from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore
+    from tensorboard.plugins.hparams.plugin_data_pb2 import HParamsPluginData  # pyright: ignore
     from tensorboard.util.tensor_util import make_ndarray
 
     data, offset = path.read_bytes(), 0
@@ -133,6 +144,9 @@ def _read_events(path: Path) -> Iterator[dict[str, Any]]:
                 value = _parse_text(b"\n".join(summary.tensor.string_val).decode())
             elif summary.HasField("tensor"):
                 value = convert(make_ndarray(summary.tensor))
+            elif summary.metadata.plugin_data.plugin_name == "hparams":  # Its bytes have any order.
+                content = summary.metadata.plugin_data.content
+                value = MessageToDict(HParamsPluginData.FromString(content))
             else:
                 value = MessageToDict(summary)
             yield {"step": event.step, "tag": summary.tag, summary.tag: value}

@@ -339,6 +339,7 @@ EXAMPLES = {
         2 * [VALIDATION | {"torch.distributed": "rank 0 of 1", "trainer": "rank 1 of 1"}],
     ),
     accepted.EVALUATION_FIGURES: write_values({"eval_loss": 0.5}, {"eval_loss": 0.7}),
+    accepted.TRAINING_METRICS: write_values({"train_acc": 0.5}, {"train_acc": 0.7}),
     accepted.PARTIAL_MEANS: write_values({"loss_epoch": 0.5}, {"loss_epoch": 0.7}),
     accepted.ANOTHER_SIZE: record_hooks([STEP], 2 * [STEP | {"torch.distributed": "rank 1 of 3"}]),
     accepted.RANDOM_NUMBERS: OTHER_LOSS,

@@ -189,7 +189,7 @@ LIGHTNING = PrivateNames(
     "lightning.pytorch",
     {
         "callbacks:ModelCheckpoint": "_last_checkpoint_saved _last_global_step_saved _link_checkpoint",
-        "core:LightningModule": "_device_mesh",
+        "core:LightningModule": "_device_mesh _trainer",
         "loggers:CSVLogger": "_experiment _root_dir _save_dir _version",
         "loggers:TensorBoardLogger": "_experiment _root_dir _version",
         "loops.evaluation_loop:_EvaluationLoop": "_combined_loader _data_fetcher _data_source "

@@ -138,6 +138,10 @@ def main():
         Path("scores.json").write_text(json.dumps(scores))
         loaded = pickle.loads(pickle.dumps(trainer))
         Path("strategy").write_text(type(loaded.strategy).__name__)
+    if trainer.is_global_zero:  # Lightning recommends this for a test that counts each sample once.
+        single = pl.Trainer(accelerator="cpu", devices=1, logger=False, enable_progress_bar=False)
+        (scores,) = single.test(model, DataLoader(ROWS, 2), verbose=False)
+        assert (scores["tested"], single.global_rank, single.world_size) == (23, 0, 1)
     observations.write()
 
 

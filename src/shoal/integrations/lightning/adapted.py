@@ -35,9 +35,10 @@ class AdaptedStrategy(ShoalStrategy):
     """
 
     def __init__(self) -> None:
-        super().__init__()
         self._is_fitting = False
+        self._has_evaluated = False
         self._present_size: int | None = None
+        super().__init__()  # It reads the rank.
 
     @property
     def _has_peers_outside(self) -> bool:
@@ -46,20 +47,32 @@ class AdaptedStrategy(ShoalStrategy):
             return False
         return self._present_size is not None and not self._is_evaluating
 
+    @property
+    def _is_alone(self) -> bool:
+        """Whether this worker is rank 0 of 1, as each of torchrun's is with a Trainer for one device.
+
+        After ``fit()`` the worker keeps its rank outside the evaluation, so that only one saves the model.
+        """
+        if self._is_fitting or self._divides_data:
+            return False
+        return self._is_evaluating or (self._has_evaluated and self.fleet is None)
+
     def _read_rank(self) -> int:
-        """A worker that tests or predicts the whole set is rank 0 of 1, as each of torchrun's would be."""
-        is_whole = self._is_evaluating and not (self._is_fitting or self._divides_data)
-        return 0 if is_whole else super()._read_rank()
+        return 0 if self._is_alone else super()._read_rank()
 
     def _count_workers(self) -> int:
+        if self._is_alone:
+            return 1
         if self._has_peers_outside and self._present_size is not None:
             return self._present_size
         return super()._count_workers()
 
-    def setup_environment(self) -> None:
-        assert self.lightning_module is not None
-        self._is_fitting = self.lightning_module.trainer.state.fn == "fit"
-        super().setup_environment()
+    def connect(self, model: Any) -> None:
+        """This is the first call of ``fit()``, ``test()`` and their like."""
+        super().connect(model)
+        if model._trainer is not None and (call := model.trainer.state.fn) is not None:
+            self._is_fitting = call == "fit"
+            self._has_evaluated |= not self._is_fitting
 
     def teardown(self) -> None:
         super().teardown()

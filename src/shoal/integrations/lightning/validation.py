@@ -75,9 +75,9 @@ class ElasticValidationLoop(ExtendedLoop, _EvaluationLoop):
         ranks = self._trainer_run.counter.planned_workers
         logged = [item for item in self._results.values() if item.is_tensor and item.meta.on_epoch]
         if unsynced := [item.meta.name for item in logged if not item.meta.sync.should]:
-            return (
-                f"whose {unsynced[0]!r} covers only rank 0's samples, since it lacks sync_dist=True"
-            )
+            monitors = [getattr(callback, "monitor", None) for callback in self.trainer.callbacks]  # pyright: ignore
+            name = next((name for name in unsynced if name in monitors), unsynced[-1])
+            return f"whose {name!r} covers only rank 0's samples, since it lacks sync_dist=True"
         loaders = [] if self._combined_loader is None else self._combined_loader.flattened
         sizes = [count_batches(getattr(loader, "dataset", loader)) for loader in loaders]
         if any(size < math.inf and size % ranks for size in sizes):

@@ -23,6 +23,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from shoal._support.trees import read_bytes
+from shoal._support.worker_env import worker_env
 from shoal.distributed.transfer.serialization import copy_to_host, flatten_state
 from shoal.fleet.recovery.rank_state import UNKNOWN
 from shoal.fleet.script.advice import advise
@@ -177,7 +178,9 @@ class RankEntries:
         if is_small and self._session.rank_state.held_rank == 0:
             entries[_HOOK_STATE] = saved
         if is_different and is_small:
-            _log.warning(
+            # Nothing is lost, and the user of a tool cannot change its hooks.
+            log = _log.info if worker_env.is_adapted else _log.warning
+            log(
                 "The save hooks give another result on rank 0 than on other ranks. So that it survives "
                 "that worker, rank 0 now runs them after every step.%s",
                 advise("To avoid that cost, update their state on every rank.", ""),
