@@ -194,6 +194,7 @@ LIGHTNING = PrivateNames(
         "loggers:TensorBoardLogger": "_experiment _root_dir _version",
         "loops.evaluation_loop:_EvaluationLoop": "_combined_loader _data_fetcher _data_source "
         "_is_sequential _results",
+        "loops.fit_loop:": "_set_sampler_epoch",
         "loops.fit_loop:_FitLoop": "_data_fetcher _data_source",
         "loops.training_epoch_loop:_TrainingEpochLoop": "_batches_that_stepped _results "
         "_broadcast_sigterm_tensor _num_ready_batches_reached _should_accumulate _should_check_val_fx",

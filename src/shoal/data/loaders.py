@@ -652,6 +652,10 @@ def may_remember_epochs(settings: LoaderSettings) -> bool:
         return True
     if _iterates_as_in_torch(sampler):
         return False
+    # An adapter's sampler says if the trial below would advance a generator that its copy shares.
+    inner = getattr(getattr(sampler, "sampler", None), "batch_sampler", None)
+    if any(getattr(one, "has_shared_generators", False) for one in (sampler, inner)):
+        return True
     # A sampler with set_epoch may still shuffle a list in place, or keep a generator.
     copied = replace(
         settings, sampler=copy_sampler(settings.sampler, settings.dataset), generator=None

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 from shoal.data.loaders import may_remember_epochs, parse_loader, run_sampler
 from shoal.data.sampler_shares import keep_shares
 from shoal.integrations.lightning.loader_hooks import has_read_rank, watching_ranks
-from shoal.integrations.lightning.order import RankLoaders, _combine, _set_epoch
+from shoal.integrations.lightning.order import RankLoaders, _combine
+from shoal.integrations.lightning.package import _set_sampler_epoch
 from shoal.integrations.shared.loaders import count_batches
 from shoal.integrations.shared.rank_samplers import acting_as_rank
 from shoal.integrations.shared.sample_order import SampleOrder
@@ -70,7 +71,7 @@ class Worker:
         """Return each rank's batches, after the calls that precede an epoch."""
         self.generators.epoch = epoch
         for loader in self._loaders if self.is_lightning else ():
-            _set_epoch(getattr(loader.batch_sampler, "sampler", None), epoch)
+            _set_sampler_epoch(loader, epoch)
         self.kind.hook(self.loader, epoch)
         missed, self.next_epoch = epoch - self.next_epoch, epoch + 1
         if self.settings.is_stream:

@@ -133,6 +133,43 @@ class Buckets:
         return iter(BatchSampler(sorted(self.sampler, key=lambda index: index % 2), 2, True))
 
 
+class Shuffler:
+    """An object that is no sampler, such as a data set, and that samplers share."""
+
+    def __init__(self):
+        self.random = np.random.default_rng(3)
+        self.order = list(DATA)
+
+
+class UsesShuffler:
+    def __init__(self, shuffler, draw):
+        self.shuffler, self.draw = shuffler, draw
+
+    def __len__(self):
+        return len(self.draw(Shuffler()))
+
+    def __iter__(self):
+        yield from self.draw(self.shuffler)
+
+
+def take_shuffled_share(shuffler):
+    return take_share(shuffler.random.permutation(DATA).tolist())
+
+
+def shuffle_in_place(shuffler):
+    shuffler.random.shuffle(shuffler.order)
+    return shuffler.order
+
+
+def load_with_shuffler(trainer):
+    shuffler = trainer.shuffler
+    return prepared(lambda _: UsesShuffler(shuffler, shuffle_in_place))(trainer)
+
+
+def set_later_epoch(loader, epoch):
+    loader.sampler.set_epoch(epoch + 10)
+
+
 class Stream(IterableDataset):
     def __iter__(self):
         return iter(take_share(DATA))
@@ -233,6 +270,12 @@ LIGHTNING = {
         batched(lambda: ToldByScript(dist.get_rank(), dist.get_world_size())),
         hook=lambda loader, epoch: loader.batch_sampler.set_epoch(epoch + 10),
     ),
+    "later_epoch": Kind(sampled(lambda: DistributedSampler(DATA)), hook=set_later_epoch),
+    "later_epoch_of_injected": Kind(
+        lambda: DataLoader(DATA, 2), hook=set_later_epoch, is_injected=True
+    ),
+    "later_epoch_that_cuts": Kind(sampled(CutsInSetEpoch), hook=set_later_epoch),
+    "shared_generator": Kind(sampled(lambda: UsesShuffler(Shuffler(), take_shuffled_share))),
     "buckets": Kind(batched(lambda: Buckets(DistributedSampler(DATA)))),
     "numpy_by_rank": Kind(episodes("numpy"), "by_rank"),
     "python_by_rank": Kind(episodes("python"), "by_rank"),
@@ -307,6 +350,7 @@ TRAINER = {
     "batch_from_world_size": Kind(prepared(lambda _: DATA, lambda args: 12 // args.world_size)),
     "numpy_equal": Kind(prepared(lambda _: GlobalShuffle())),
     "numpy_by_rank": Kind(prepared(lambda _: GlobalShuffle()), "by_rank"),
+    "shared_list": Kind(load_with_shuffler),
     "division_turned_off": Kind(load_undivided),
     "unprepared_in_place": Kind(lambda _: batched(ShufflesInPlace)()),
     "unprepared_position": Kind(lambda _: batched(KeepsPosition)()),
@@ -365,7 +409,9 @@ def create_trainer(kind, directory, on_batch=None, **arguments):
         **dict(kind.arguments) | arguments,
     )
     rows = [{"input_ids": [index] * (1 + index % 5)} for index in UNEVEN]
-    return KindTrainer(torch.nn.Linear(1, 1), args, collate_first_tokens, rows)
+    trainer = KindTrainer(torch.nn.Linear(1, 1), args, collate_first_tokens, rows)
+    trainer.shuffler = Shuffler()
+    return trainer
 
 
 def collate_first_tokens(rows):

@@ -187,6 +187,15 @@ def test_an_unseeded_generator_is_recognized_after_many_draws_and_in_a_second_fi
     assert count_different_ranks(second.read_epoch(0)) == RANKS
 
 
+@pytest.mark.parametrize("present", [RANKS - 1, RANKS + 1])
+def test_a_second_fit_starts_with_any_number_of_workers(monkeypatch, present):
+    states = [rank_generators._create_state(rank) for rank in range(present)]
+    monkeypatch.setattr(rank_generators, "_gather_states", lambda *_: states)
+    generators = rank_generators.RankGenerators()
+    generators.start(RANKS)
+    assert len({tuple(row) for row in generators.state_dict()["epochs"]["0"]}) == RANKS
+
+
 def test_the_ranks_keep_one_copy_of_what_they_have_in_common(start):
     worker = start(*find_kind("lightning-assigned_weights"))
     worker.read_epoch(0)
@@ -195,7 +204,7 @@ def test_the_ranks_keep_one_copy_of_what_they_have_in_common(start):
     assert len({id(one.generator) for one in samplers}) == RANKS
 
 
-def test_equal_ranks_of_a_trainer_are_made_and_drawn_only_twice(start):
+def test_equal_ranks_of_a_trainer_are_made_twice_and_drawn_once(start):
     calls = []
 
     class Counted(kinds.GlobalShuffle):
@@ -207,7 +216,7 @@ def test_equal_ranks_of_a_trainer_are_made_and_drawn_only_twice(start):
             return super().__iter__()
 
     start("trainer", Kind(kinds.prepared(lambda _: Counted()))).read_epoch(0)
-    assert calls == ["made", "made", "drawn", "drawn"]
+    assert calls == ["made", "made", "drawn"]
 
 
 def test_the_scripts_sampler_and_its_class_are_restored_after_training(start):

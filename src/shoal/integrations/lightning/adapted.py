@@ -22,6 +22,7 @@ from shoal.integrations.lightning.package import (
     LightningEnvironment,
     Strategy,
     Trainer,
+    is_overridden,
 )
 from shoal.integrations.lightning.strategy import ShoalStrategy
 from shoal.integrations.shared.start import count_start_workers
@@ -95,6 +96,13 @@ class AdaptedStrategy(ShoalStrategy):
             return DDPStrategy.all_gather(self, tensor, group, sync_grads)  # pyright: ignore[reportArgumentType]
         return super().all_gather(tensor, group, sync_grads)
 
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        if self._has_peers_outside and (self._divides_data or not is_called_by_lightning()):
+            votes = torch.tensor(int(decision), device=self.root_device)
+            dist.all_reduce(votes)
+            return int(votes) == self.world_size if all else bool(votes)
+        return super().reduce_boolean_decision(decision, all)
+
     @property
     def _is_pickled_as_plain(self) -> bool:
         return True
@@ -127,7 +135,10 @@ class AdaptedDDPStrategy(AdaptedStrategy, _UnwrappedDDPStrategy):  # pyright: ig
     @property
     def _divides_data(self) -> bool:
         # A sharded model needs the same passes on all workers, and predictions are not padded.
-        return not (self._is_fitting or worker_env.has_groups or self._is_sharded)
+        module = self.lightning_module
+        # Lightning calls this hook, in which a script may shard its model, after the set-up.
+        may_shard = worker_env.is_sharded_run and is_overridden("configure_model", module)
+        return not (self._is_fitting or worker_env.has_groups or may_shard or self._is_sharded)
 
     @property
     def _has_peers_outside(self) -> bool:
@@ -160,20 +171,21 @@ class AdaptedDDPStrategy(AdaptedStrategy, _UnwrappedDDPStrategy):  # pyright: ig
     def teardown(self) -> None:
         has_shares = self._has_peers_outside
         super().teardown()
-        if has_shares and sys.exception() is None:
-            self._check_all_shares()
-
-    def _check_all_shares(self) -> None:
-        """Nobody takes over the share of a worker that is lost after training."""
         assert self.lightning_module is not None
-        call = f"trainer.{self.lightning_module.trainer.state.fn.value}()"  # pyright: ignore
+        call = self.lightning_module.trainer.state.fn
+        # A validation may precede the training, which can go on without that worker.
+        if has_shares and call in ("test", "predict") and sys.exception() is None:
+            self._check_all_shares(f"trainer.{call.value}()")  # pyright: ignore
+
+    def _check_all_shares(self, call: str) -> None:
+        """Nobody takes over the share of a worker that is lost outside training."""
         ranks: list[Any] = [None] * self.world_size
         dist.all_gather_object(ranks, self.global_rank)
         if len(set(ranks)) < self.world_size:
             raise RuntimeError(
                 f"Only {len(set(ranks))} of {self.world_size} workers have finished {call}, so its "
-                "results lack the others' samples. Repeat the command with --resume, which runs the "
-                "script's end again without training."
+                "results lack the others' samples. Repeat the command, with --resume if the run has "
+                "trained. It then runs only the script's end again."
             )
 
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
@@ -186,11 +198,6 @@ class AdaptedDDPStrategy(AdaptedStrategy, _UnwrappedDDPStrategy):  # pyright: ig
         if self._has_peers_outside:
             return DDPStrategy.broadcast(self, obj, src)
         return super().broadcast(obj, src)
-
-    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
-        if self._has_peers_outside:
-            return DDPStrategy.reduce_boolean_decision(self, decision, all)
-        return super().reduce_boolean_decision(decision, all)
 
     def _create_plain(self) -> Strategy:
         environment = LightningEnvironment()

@@ -36,7 +36,7 @@ from shoal.integrations.lightning.package import (
     _resolve_overfit_batches,
     _update_dataloader,
 )
-from shoal.integrations.lightning.set_epoch import postpone_calls, repeat_calls
+from shoal.integrations.lightning.set_epoch import EpochCalls, repeat_calls
 from shoal.integrations.shared.loaders import count_batches
 from shoal.integrations.shared.rank_generators import (
     EpochGenerators,
@@ -118,18 +118,8 @@ def _set_epoch(sampler: Any, epoch: int) -> None:
         set_epoch(epoch)
 
 
-def _set_inner_epoch(batches: Any, epoch: int) -> None:
-    """Lightning does not tell a batch sampler itself."""
-    _set_epoch(getattr(batches, "sampler", None), epoch)
-
-
 def _find_index_sampler(loader: DataLoader[Any]) -> Any:
     return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-
-
-def _find_told_sampler(loader: DataLoader[Any]) -> Any:
-    """Return the sampler whose ``set_epoch`` Lightning calls."""
-    return getattr(loader.batch_sampler, "sampler", loader.sampler)
 
 
 def _combine(loaders: Any) -> Any:
@@ -195,6 +185,7 @@ class RankLoaders:
         self._others: list[Any] = []
         self._batch_size: int | None = None
         self._samplers: list[RankSamplers | None] = []
+        self._epoch_calls: list[EpochCalls] = []
         self.seed = _read_seed()
         self.generators = RankGenerators()
         self.loaded_states: list[State] = []
@@ -241,7 +232,12 @@ class RankLoaders:
         made = [first, *self._others]
         if not self._samplers:  # They keep their state if a stored order arranges them again.
             columns = zip(*(combined.flattened for combined in made), strict=True)
-            self._samplers = [self._create_samplers(column) for column in columns]
+            # Lightning tells the sampler inside a batch sampler, and not that one itself.
+            has_batches = (
+                getattr(one, "batch_sampler", None) is not None for one in first.flattened
+            )
+            self._epoch_calls = [EpochCalls(depth=int(has)) for has in has_batches]
+            self._samplers = [*map(self._create_samplers, columns, self._epoch_calls)]
         for loader in filter(_is_map_style, first.flattened):
             for layer in list_layers(_find_index_sampler(loader)):
                 if isinstance(layer, _InjectedSampler):
@@ -250,11 +246,15 @@ class RankLoaders:
         samplers = self._samplers[0]
         if samplers is None or getattr(loaders[0], "batch_sampler", None) is None:
             length = self._trainer.fit_loop.loaded_batches
-            passes = _RankPasses(made, self._samplers, self._ranks, self._as_rank, self.generators)
+            passes = _RankPasses(
+                made, self._samplers, self._epoch_calls, self._ranks, self._as_rank, self.generators
+            )
             stream = _StepStream(passes, accumulation, length)
             return DataLoader(stream, batch_size=None, collate_fn=_unchanged)
         dataset, offsets = _join_datasets([loader.dataset for loader in loaders])
-        division = _LightningDivision(first.limits[0], offsets, self.generators)
+        division = _LightningDivision(
+            first.limits[0], offsets, self.generators, self._epoch_calls[0]
+        )
         batches = RankBatches(loaders[0], samplers, division, self.generators, accumulation)
         # A step is a number of batches, even if a reload changes their size.
         self._batch_size = self._batch_size or batches.batch_size or self._estimate_size(loaders[0])
@@ -263,15 +263,16 @@ class RankLoaders:
         vars(arranged)["dataset"] = dataset
         return arranged
 
-    def _create_samplers(self, loaders: Sequence[Any]) -> RankSamplers | None:
+    def _create_samplers(self, loaders: Sequence[Any], calls: EpochCalls) -> RankSamplers | None:
         """Return the ranks' samplers of one loader, or None if it has none."""
         first = loaders[0]
         if not _is_map_style(first):
             return None
         made = [_find_index_sampler(loader) for loader in loaders]
         samplers = RankSamplers(made, self._ranks, first.dataset, self._as_rank)
-        told = _find_told_sampler(first)
-        postpone_calls(told.sampler if isinstance(told, _InjectedSampler) else told, samplers)
+        calls.postpone(samplers)
+        if isinstance(first.sampler, _InjectedSampler):
+            calls.postpone(samplers, inward=1)
         if first.batch_sampler is not None:
             repeat_calls(samplers, self.generators)
         return samplers
@@ -307,13 +308,16 @@ class _LightningDivision(Division):
         offsets: added to each rank's indices. Empty if all have the same data set.
     """
 
-    def __init__(self, limit: float, offsets: Sequence[int], generators: RankGenerators) -> None:
+    def __init__(
+        self, limit: float, offsets: Sequence[int], generators: RankGenerators, calls: EpochCalls
+    ) -> None:
+        self._calls = calls
         self.limit = None if limit == math.inf else int(limit)
         self._offsets = offsets
         self._generators = generators
 
     def set_epoch(self, batches: Any, epoch: int) -> None:
-        _set_inner_epoch(batches, epoch)
+        self._calls.make(batches, epoch)
 
     def count(self, batches: Any, rank: int) -> int:
         if self.limit is None:
@@ -339,13 +343,14 @@ class _RankPasses:
 
     Args:
         made: each rank's ``CombinedLoader``, or one that is copied for the other ranks in each epoch.
-        samplers: the ranks' samplers of each of its loaders.
+        samplers, calls: the ranks' samplers of each of its loaders, and their calls of ``set_epoch``.
     """
 
     def __init__(
         self,
         made: Sequence[Any],
         samplers: Sequence[RankSamplers | None],
+        calls: Sequence[EpochCalls],
         ranks: int,
         as_rank: AsRank,
         generators: RankGenerators,
@@ -353,6 +358,7 @@ class _RankPasses:
         self.ranks = ranks
         self._made = made
         self._samplers = samplers
+        self._calls = calls
         self._as_rank = as_rank
         self._generators = generators
 
@@ -363,11 +369,9 @@ class _RankPasses:
             generators = self._generators.open(epoch)
             # A worker may read beyond the run's last step, so the next epoch cannot continue from here.
             self._generators.close(epoch, continues=False)
-        for loader, samplers in zip(self._made[0].flattened, self._samplers, strict=True):
+        for samplers, calls in zip(self._samplers, self._calls, strict=True):
             if samplers is not None:
-                has_batches = loader.batch_sampler is not None
-                tell = _set_inner_epoch if has_batches else _set_epoch
-                samplers.run(partial(tell, epoch=epoch), generators)
+                samplers.run(partial(calls.make, epoch=epoch), generators)
         with ExitStack() as stack:
             own = [
                 None if one is None else stack.enter_context(one.using_all())

@@ -16,6 +16,7 @@ private_names.METRICS.check()
 
 if TYPE_CHECKING or not _is_standalone:
     from lightning.fabric.plugins.environments.lightning import LightningEnvironment
+    from lightning.fabric.utilities.data import _set_sampler_epoch
     from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning.fabric.utilities.seed import reset_seed
     from lightning.fabric.utilities.warnings import PossibleUserWarning
@@ -32,6 +33,7 @@ if TYPE_CHECKING or not _is_standalone:
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
     from lightning_fabric.plugins.environments.lightning import LightningEnvironment
+    from lightning_fabric.utilities.data import _set_sampler_epoch
     from lightning_fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning_fabric.utilities.seed import reset_seed
     from lightning_fabric.utilities.warnings import PossibleUserWarning
@@ -64,6 +66,7 @@ __all__ = [
     "_FitLoop",
     "_TrainingEpochLoop",
     "_resolve_overfit_batches",
+    "_set_sampler_epoch",
     "_update_dataloader",
     "callbacks",
     "is_overridden",

@@ -790,8 +790,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         """Return the object of rank ``src``. Lightning's own calls are local: the run's state has those."""
         if is_called_by_lightning():
             workers = self._workers
-            is_decision = workers and workers.shares and workers.is_sharded and type(obj) is bool
-            return self.reduce_boolean_decision(obj) if is_decision else obj
+            is_decision = workers and workers.shares and type(obj) is bool
+            return self._follow_if_sharded(obj) if is_decision else obj
         values = dict(self._gather_for_script((self._rank, obj), "broadcast()"))
         has_peers = self._workers is not None and self._loop.trainer_run.fleet.workers > 1
         if src not in values or (has_peers and len(values) == 1):
@@ -812,12 +812,15 @@ class ShoalStrategy(SingleDeviceStrategy):
         """
         if (workers := self._workers) is None:
             return decision
-        if workers.is_sharded:
-            return workers.gather(bool(decision), call="a callback's decision")[0]
         if is_called_by_lightning():
-            return decision
+            return self._follow_if_sharded(decision)
         decisions = workers.gather_shares(bool(decision))
         return min(decisions) if all else max(decisions)
+
+    def _follow_if_sharded(self, decision: bool) -> bool:
+        if self._workers is None or not self._workers.is_sharded:
+            return decision
+        return self._workers.gather(bool(decision), call="a callback's decision")[0]
 
     def _gather_for_script(self, value: Any, call: str) -> list[Any]:
         """Before the fleet joins, the results are recorded for later workers."""

@@ -201,7 +201,8 @@ class RankGenerators:
             return
         self._unseeded = _find_unseeded(own)
         seeded = tuple("" if no else text for text, no in zip(own, self._unseeded, strict=True))
-        gathered = _gather_states(seeded, ranks)
+        # After an earlier run of this script, fewer or more workers may be present.
+        gathered = [*_gather_states(seeded, ranks), *[None] * ranks][:ranks]
         label = f"{worker_env.start_seed} {next(_started_runs)}"
         independent = [_create_state(f"{label} {rank}") for rank in range(ranks)]
         columns: list[list[str]] = []

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch.utils.data import Sampler
 
-from shoal._support.generators import GENERATORS, read_generator
+from shoal._support.generators import GENERATORS, GLOBAL_GENERATORS, read_generator, write_generator
 from shoal._support.patches import Patch
 from shoal.data.loaders import copy_sampler, count_ranks
 from shoal.data.sampler_shares import keep_shares
@@ -96,6 +96,10 @@ def are_equal(one: Any, other: Any, same: tuple[Any, Any] = (None, None), depth:
                 return one == other
         pairs = zip(one, other, strict=False)
         return len(one) == len(other) and all(are_equal(a, b, same, depth - 1) for a, b in pairs)
+    if (
+        isinstance(one, Sequence) and type(one).__eq__ is not object.__eq__
+    ):  # as a column of `datasets`
+        return (one == other) is True
     if isinstance(one, dict):
         return list(one) == list(other) and all(
             are_equal(value, other[key], same, depth - 1) for key, value in one.items()
@@ -196,17 +200,26 @@ class RankSamplers(Sampler[Any]):
         use: Callable[[Any], Any],
         generators: EpochGenerators,
         select: Callable[[Any, int], Any] = lambda result, rank: result,
+        *,
+        ignores_rank: bool = False,
     ) -> list[Any]:
         """Call ``use`` with each rank's sampler, as that rank, and return what ``select`` keeps of each result.
 
         If all ranks start equal, and the first and the last one also end equal, the others do not run.
+
+        Args:
+            ignores_rank: whether the samplers are not meant to know their rank. If they start equal, only
+                the first runs, so a pass may also change objects that they share, such as the data set.
         """
         self._apply_assignments()
         last = self.ranks - 1
         start_equal = generators.are_equal and all(map(self._equals_first, range(self.ranks)))
         before = self.copy_first() if last else None
+        shared = [(one, read_generator(one)) for one in self.list_shared_generators()]
 
         def run_rank(rank: int) -> Any:
+            for generator, state in shared:
+                write_generator(generator, state)
             if rank and hasattr(before, "__dict__"):
                 self._restore(rank, copy_sampler(before, self._dataset))
             with self.as_rank(rank), generators.using(rank):
@@ -221,7 +234,7 @@ class RankSamplers(Sampler[Any]):
                 return [results[rank] for rank in range(self.ranks)]
             order = [last, *range(1, last)] if last else []
             first = run_rank(0)
-            is_repeated = False
+            is_repeated = start_equal and ignores_rank
             for rank in order:
                 if is_repeated:
                     generators.states[rank] = generators.states[0]
@@ -236,6 +249,21 @@ class RankSamplers(Sampler[Any]):
                 results[rank] = select(result, rank)
             results[0] = select(first, 0)
         return [results[rank] for rank in range(self.ranks)]
+
+    def list_shared_generators(self) -> list[Any]:
+        """Return those of rank 0's data set and other objects that copies of its sampler refer to.
+
+        Under DDP each rank has its own, so each must start from the same state.
+        """
+        layers = list_layers(self.samplers[0])
+        values = [value for layer in layers for value in vars(layer).values()]
+        owners = [
+            one for one in values if hasattr(one, "__dict__") and not isinstance(one, Sampler)
+        ]
+        found = [
+            value for one in owners for value in vars(one).values() if isinstance(value, GENERATORS)
+        ]
+        return [one for one in found if not any(one is other for other in GLOBAL_GENERATORS)]
 
     @contextmanager
     def using_all(self) -> Generator[list[Any]]:
@@ -260,6 +288,10 @@ class RankSamplers(Sampler[Any]):
             self._note_attributes()
 
     def _note_attributes(self) -> None:
+        """Remember rank 0's attributes as shoal leaves them. They stay so until the next use has ended.
+
+        A value that is another object later was assigned since, by the script or by a pass of rank 0.
+        """
         self._attributes = [dict(vars(layer)) for layer in list_layers(self.samplers[0])]
 
     @staticmethod

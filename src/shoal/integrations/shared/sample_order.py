@@ -164,6 +164,10 @@ class RankBatches(Sampler[list[Any]]):
         are_plain = all(type(sampler) is BatchSampler for sampler in self.rank_samplers.samplers)
         return are_plain and self._source.division.can_be_split
 
+    @property
+    def has_shared_generators(self) -> bool:
+        return bool(self.rank_samplers.list_shared_generators())
+
     def list_indices(self) -> list[Any]:
         """Return an epoch's indices: those of every rank's first batch, then of the second, and so on."""
         passes = list(zip(*self._draw_shares(), strict=False))
@@ -178,7 +182,7 @@ class RankBatches(Sampler[list[Any]]):
         else:
             found = source.generators.open(self.epoch)
         generators = source.division.open_generators(samplers, found)
-        results = samplers.run(use, generators, *select)
+        results = samplers.run(use, generators, *select, ignores_rank=source.division.divides)
         if source.generators.is_empty and generators.states:
             generators.states[0].restore()
         return results
@@ -194,7 +198,7 @@ class RankBatches(Sampler[list[Any]]):
         generators, epoch = self._source.generators, self.epoch
         self._draw_shares()
         start, end = generators.open(epoch), generators.open(epoch + 1)
-        with start.using(0):
+        with start.using(0):  # The loader's own draw does not count.
             self._draw_base_seed(iter, ())
         is_used = start.states[0] != end.states[0]
         for each in (epoch, epoch + 1):
@@ -208,7 +212,10 @@ class RankBatches(Sampler[list[Any]]):
         return not (is_kept or self._source.generators.is_empty)
 
     def _draw_base_seed(self, start: Callable[[Any], Iterator[Any]], batches: Any) -> Iterator[Any]:
-        """Start a pass with the draws that a ``DataLoader`` makes, in their order."""
+        """Start a pass with the draws that a ``DataLoader`` makes, in their order.
+
+        Its iterator starts the sampler and then draws a seed. With processes, it starts the sampler again.
+        """
         loader = self._source.loader
         iterator = start(batches)
         if self._has_base_seed and loader.generator is None:
