@@ -50,6 +50,13 @@ _DDP_RECORDS = {
     ("module", "attributes", "_is_accelerate_prepared"),
 }
 _RANK = re.compile(r"rank (\d+) of \d+")
+# Where a pickled Lightning Trainer says how its processes were started.
+_LAUNCH_RECORDS = {
+    *("_strategy_flag", "_devices_flag", "_parallel_devices", "_launcher"),
+    *("cluster_environment", "_process_group_backend"),
+}
+_VALIDATION_COUNTERS = {"batch_progress", "_max_batches", "_seen_batches_per_dataloader"}
+_SAVE_HOOK = re.compile(r".*\.(on_save_checkpoint|state_dict)")
 _LOG_DIRECTORY = ("TensorBoardCallback", "logging_dir")
 _RANDOM_STATE_FILE = re.compile(r"rng_state(_\d+)?\.pth|random_states_\d+\.pkl")
 
@@ -129,7 +136,7 @@ def _is_time(difference: Difference) -> bool:
         return mask_generated(difference.source) == mask_generated(actual)
     if difference.kind not in (Kind.CHANGED, Kind.RENAMED):
         return False
-    if _DURATION.search(_get_last_name(difference)):
+    if _DURATION.search(_get_last_name(difference)) or "_renderable_cache" in difference.keys:
         return True
     are_texts = isinstance(reference, str) and isinstance(actual, str)
     return are_texts and mask_generated(reference) == mask_generated(actual)
@@ -157,6 +164,10 @@ def _is_training_metric(difference: Difference) -> bool:
 
 
 def _is_ddp_record(difference: Difference) -> bool:
+    if "_accelerator_connector" in difference.keys and _LAUNCH_RECORDS & set(difference.keys):
+        return True
+    if difference.kind is Kind.MISSING and difference.keys[-1:] == ("forward",):
+        return True  # Lightning's wrapper leaves the module's own method as an attribute.
     return any(difference.keys[-len(keys) :] == keys for keys in _DDP_RECORDS)
 
 
@@ -168,7 +179,14 @@ def _is_log_directory(difference: Difference) -> bool:
 
 def _is_further_save_hook(difference: Difference) -> bool:
     is_further = difference.kind in (Kind.EXTRA, Kind.DOUBLED) and len(difference.keys) == 1
-    return is_further and difference.row.get("hook") == "module.on_save_checkpoint"
+    return is_further and bool(_SAVE_HOOK.fullmatch(difference.row.get("hook", "")))
+
+
+def _is_loader_hook(difference: Difference) -> bool:
+    hook = difference.row.get("hook", "") if len(difference.keys) == 1 else ""
+    is_further = difference.kind in (Kind.EXTRA, Kind.DOUBLED)
+    is_early = difference.kind is Kind.MOVED and hook.endswith(".train_dataloader")
+    return is_early or (is_further and hook.endswith((".train_dataloader", ".val_dataloader")))
 
 
 def _counts_hook(difference: Difference, hooks: re.Pattern[str]) -> bool:
@@ -186,7 +204,10 @@ def _differ_only_in_size(difference: Difference) -> bool:
 
 
 def _is_evaluation_share(difference: Difference) -> bool:
-    if "epoch_loop.val_loop.batch_progress" in difference.keys:
+    is_pickled_counter = "val_loop" in difference.keys and _VALIDATION_COUNTERS & set(
+        difference.keys
+    )
+    if is_pickled_counter or "epoch_loop.val_loop.batch_progress" in difference.keys:
         return difference.kind is Kind.CHANGED
     row = difference.row
     is_outside_fit = row.get("call") in ("validate", "test", "predict") and "stage" in row
@@ -250,6 +271,11 @@ LOG_DIRECTORY = Entry(
 SAVE_HOOKS = Entry(
     "Save hooks", "They also run for shoal's own checkpoints.", _is_further_save_hook
 )
+LOADER_HOOKS = Entry(
+    "Loader hooks",
+    "Every worker makes the loaders of all ranks, and the training loader first.",
+    _is_loader_hook,
+)
 EVALUATION_SHARES = Entry(
     "An evaluation's batches",
     "Workers evaluate the batches of one process, so that the size does not matter.",
@@ -302,6 +328,13 @@ PARTIAL_MEANS = Entry(
 # The first entry that covers a difference takes it.
 ENTRIES = (
     *(TIMES, ROUNDING, TRAIN_LOSS, RANDOM_STATE_FILES, DDP_RECORDS, LOG_DIRECTORY, SAVE_HOOKS),
-    *(EVALUATION_SHARES, EVALUATION_FIGURES, TRAINING_METRICS, PARTIAL_MEANS, ANOTHER_SIZE),
+    *(
+        LOADER_HOOKS,
+        EVALUATION_SHARES,
+        EVALUATION_FIGURES,
+        TRAINING_METRICS,
+        PARTIAL_MEANS,
+        ANOTHER_SIZE,
+    ),
     *(RANDOM_NUMBERS, STREAM_END, GATHERS),
 )

@@ -10,6 +10,7 @@ import pickle
 import re
 import warnings
 import zipfile
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -55,6 +56,13 @@ class PickledObject:
 
     def append(self, value: Any) -> None:
         self.extend([value])
+
+
+def _get_attribute(stand_in: type, owner: Any, name: str) -> Any:
+    """Let ``object.__new__(kind)`` give what the usual way to pickle an instance does."""
+    if name == "__new__" and getattr(owner, "name", "").endswith(".object"):
+        return lambda kind: kind()
+    return stand_in(owner, name)
 
 
 def is_pickle(path: Path) -> bool:
@@ -105,6 +113,7 @@ def _derive_unpickler(base: Any, names: set[str]) -> Any:
                 return _rebuild_subclass
             if module.partition(".")[0] == "pathlib":
                 return lambda *parts: str(Path(*parts))
-            return type(name, (PickledObject,), {"name": full_name})
+            stand_in = type(name, (PickledObject,), {"name": full_name})
+            return partial(_get_attribute, stand_in) if name == "getattr" else stand_in
 
     return Unpickler

@@ -38,11 +38,17 @@ def install():
     after_import("transformers.trainer", watch_trainers)
 
 
+@functools.cache
+def read_own_rank(pid):
+    """Read it once, because shoal later changes the variable while it runs a hook as another rank."""
+    # shoal notes which code reads RANK from os.environ, and would take this read for the script's.
+    return int(os.environb.get(b"RANK", b"0"))
+
+
 def write(part, row):
     if (directory := os.environ.get(DIRECTORY_VARIABLE)) is None:
         return
-    # shoal notes which code reads RANK from os.environ, and would take this read for the script's.
-    rank = int(os.environb.get(b"RANK", b"0"))
+    rank = read_own_rank(os.getpid())
     with open(os.path.join(directory, f"{os.getpid()}.pkl"), "ab", buffering=0) as file:
         file.write(pickle.dumps((time.time_ns(), rank, part, row), protocol=4))
 

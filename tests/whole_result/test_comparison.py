@@ -40,7 +40,7 @@ class Runs:
             with pytest.MonkeyPatch.context() as patch:
                 variable = recorder.DIRECTORY_VARIABLE
                 patch.setenv(variable, add_recorder({}, directory)[variable])
-                patch.setenv("RANK", str(rank))
+                patch.setattr(recorder, "read_own_rank", lambda _: rank)
                 for row in rows:
                     recorder.write(part, row)
 
@@ -276,6 +276,7 @@ def build_hook(name, call="fit", stage="train", rank="rank 1 of 2"):
 START, STEP, END = (
     build_hook(f"module.{name}") for name in ("on_train_start", "training_step", "on_train_end")
 )
+LOAD = build_hook("datamodule.train_dataloader")
 SAVE = build_hook("module.on_save_checkpoint")
 VALIDATION = build_hook("module.validation_step", stage="validate")
 TEST = build_hook("module.test_step", "test", "test")
@@ -340,6 +341,7 @@ EXAMPLES = {
     ),
     accepted.EVALUATION_FIGURES: write_values({"eval_loss": 0.5}, {"eval_loss": 0.7}),
     accepted.TRAINING_METRICS: write_values({"train_acc": 0.5}, {"train_acc": 0.7}),
+    accepted.LOADER_HOOKS: record_hooks([LOAD], [LOAD, LOAD]),
     accepted.PARTIAL_MEANS: write_values({"loss_epoch": 0.5}, {"loss_epoch": 0.7}),
     accepted.ANOTHER_SIZE: record_hooks([STEP], 2 * [STEP | {"torch.distributed": "rank 1 of 3"}]),
     accepted.RANDOM_NUMBERS: OTHER_LOSS,
