@@ -100,6 +100,8 @@ def test_a_hugging_face_trainer_has_the_ranks_and_pickles_of_ddp(run, tmp_path):
     assert list_wrong_shares([row for row in rows if row.get("rank") == 0]) == set()
     assert list_copy_faults(rows) == []
     assert (tmp_path / "job/classes").read_text() == "OwnTrainer Trainer object"
+    state = json.loads((tmp_path / "job/out/checkpoint-4/trainer_state.json").read_text())
+    assert [row["ranks"] for row in state["log_history"] if "loss" in row] == [2] * 4
     assert output.count(NOTE) == 1
 
 

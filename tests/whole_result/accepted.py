@@ -27,10 +27,10 @@ _LEARNING_RATE = re.compile(r"(^|[_/])(lrs?|learning_rate)($|[-_/])")
 _DURATION = re.compile(
     r"(^|[_/])(runtime|(samples|steps|tokens)_per_second|model_preparation_time"
     r"|(elapsed|remaining|start|end|wall)_time|time_elapsed|last_time_checked|timestamp)$"
-    r"|(^|/)train_speed"
+    r"|(^|/)train_speed|_duration$"
 )
 _EVALUATED = re.compile(
-    r"(^|[-_/])(val|valid|validation|eval)($|[-_/])"
+    r"(?i)(^|[-_/])(val|valid|validation|eval|predict)($|[-_/ ])"
     r"|^(best_metric|best_model_score|best_score|current_score|kth_value|best_k_models)$"
 )
 _TRAINED = re.compile(r"(^|[-_/])(train|training)($|[-_/])|_epoch$")
@@ -130,6 +130,10 @@ def _is_rounding(difference: Difference) -> bool:
     return bool(np.all(is_small | np.isclose(actual, reference, rtol=relative, atol=0)))
 
 
+def _is_model_card(difference: Difference) -> bool:
+    return PurePosixPath(difference.source).name == "README.md"
+
+
 def _is_time(difference: Difference) -> bool:
     reference, actual = difference.reference, difference.actual
     if difference.kind is Kind.LINKED:
@@ -139,6 +143,8 @@ def _is_time(difference: Difference) -> bool:
     if _DURATION.search(_get_last_name(difference)) or "_renderable_cache" in difference.keys:
         return True
     are_texts = isinstance(reference, str) and isinstance(actual, str)
+    if are_texts and _is_model_card(difference) and reference.endswith(" seconds"):
+        return _differ_in_figures(difference)
     return are_texts and mask_generated(reference) == mask_generated(actual)
 
 
@@ -186,7 +192,9 @@ def _is_loader_hook(difference: Difference) -> bool:
     hook = difference.row.get("hook", "") if len(difference.keys) == 1 else ""
     is_further = difference.kind in (Kind.EXTRA, Kind.DOUBLED)
     is_early = difference.kind is Kind.MOVED and hook.endswith(".train_dataloader")
-    return is_early or (is_further and hook.endswith((".train_dataloader", ".val_dataloader")))
+    return is_early or (
+        is_further and hook.endswith((".train_dataloader", ".val_dataloader", ".prepare_data"))
+    )
 
 
 def _counts_hook(difference: Difference, hooks: re.Pattern[str]) -> bool:
@@ -231,6 +239,8 @@ def _is_evaluation_figure(difference: Difference) -> bool:
         return difference.kind in (Kind.CHANGED, Kind.EXTRA)
     if "lr_schedulers" in difference.keys and difference.keys[-1] == "best":
         return _differ_in_figures(difference)
+    if _is_model_card(difference):
+        return _differ_in_figures(difference)
     is_checkpoint = isinstance(difference.reference, str) and difference.reference.endswith(".ckpt")
     return _differ_in_figures(difference) and (is_checkpoint or _has_key(difference, _EVALUATED))
 
@@ -273,7 +283,7 @@ SAVE_HOOKS = Entry(
 )
 LOADER_HOOKS = Entry(
     "Loader hooks",
-    "Every worker makes the loaders of all ranks, and the training loader first.",
+    "Every worker prepares the data and makes the loaders of all ranks, the training loader first.",
     _is_loader_hook,
 )
 EVALUATION_SHARES = Entry(

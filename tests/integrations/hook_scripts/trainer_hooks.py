@@ -14,6 +14,7 @@ import torch.distributed as dist
 from accelerate import PartialState
 from accelerate.utils import gather_object
 from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers.trainer_pt_utils import nested_gather
 
 EVENTS = [name for name in vars(TrainerCallback) if name.startswith("on_")]
 EVENTS.remove("on_init_end")
@@ -28,7 +29,11 @@ class Model(torch.nn.Linear):
 
 
 class OwnTrainer(Trainer):
-    pass
+    def log(self, logs, *args):
+        if "loss" in logs:  # as sentence-transformers gathers the parts of its loss
+            rank = torch.tensor([self.args.process_index])
+            logs["ranks"] = len(nested_gather(rank, self.args.parallel_mode))
+        super().log(logs, *args)
 
 
 def gather_with_torch(own):

@@ -38,17 +38,17 @@ _STATE = Patch(
     purpose="It has the type that it has under torchrun, and the rank and size follow the fleet.",
 )
 
-_running_loops: list[object] = []
+_hides_mode = [False]  # The last entry holds.
 
 
 @contextmanager
-def running_loop() -> Iterator[None]:
-    """Enclose a trainer's training or evaluation, in which a subclass may have a copy of Trainer's code."""
-    _running_loops.append(object())
+def hiding_parallel_mode(is_hidden: bool = True) -> Iterator[None]:
+    """Enclose code that not all workers run alike. A subclass may gather there by ``parallel_mode``."""
+    _hides_mode.append(is_hidden)
     try:
         yield
     finally:
-        _running_loops.pop()
+        _hides_mode.pop()
 
 
 def watch_arguments() -> None:
@@ -72,7 +72,7 @@ def watch_arguments() -> None:
             return mode
         # Trainer would make collectives of its own by it. A ported script has no process group.
         is_asked_by_trainer = sys._getframe(1).f_globals.get("__name__") == "transformers.trainer"
-        if is_asked_by_trainer or _running_loops or not worker_env.is_adapted:
+        if is_asked_by_trainer or _hides_mode[-1] or not worker_env.is_adapted:
             return ParallelMode.NOT_PARALLEL
         return mode
 

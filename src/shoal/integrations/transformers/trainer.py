@@ -43,8 +43,8 @@ from shoal.integrations.hugging_face.mapped_weights import align_mapped_weights
 from shoal.integrations.hugging_face.training_arguments import (
     check_arguments,
     claim_arguments,
+    hiding_parallel_mode,
     refuse_options,
-    running_loop,
     watch_arguments,
 )
 from shoal.integrations.sharding.model import (
@@ -84,7 +84,14 @@ _NEWEST_TESTED_VERSION = Version(private_names.TESTED_VERSIONS["transformers"]).
 # Their `on_substep_end` only checks for an abort, so the number of its calls changes no result.
 _REPEATABLE_CALLBACKS = ("llamafactory.train.callbacks.LogCallback",)
 # They belong to one call of train(), and are left out of pickles and copies.
-_RUN_ATTRIBUTES = ("fleet", "_run", "_order", "_until_finished", "_trained_module")
+_RUN_ATTRIBUTES = (
+    "fleet",
+    "_run",
+    "_order",
+    "_until_finished",
+    "_trained_module",
+    "_trained_together",
+)
 
 _CLASSES = Patch(
     "The classes of a Hugging Face trainer and of its accelerator",
@@ -248,7 +255,7 @@ class ShoalTrainer(Trainer):
         # Trainer prepares, loads its checkpoint and finishes as usual, around a loop of no epochs.
         # The fleet's loop takes the place of the event that precedes that loop.
         with (
-            running_loop(),
+            hiding_parallel_mode(),
             ExitStack() as self._until_finished,
             patching(
                 self,
@@ -342,6 +349,7 @@ class ShoalTrainer(Trainer):
         self._set_rank(args.process_index)
         self._start_time = time.time()
         self._planned_steps = 0
+        self._trained_together: Any = None  # the last step's membership, if each member had a batch
         self._best_checkpoint_metric: float | None = None
         self._last_update: tuple[Any, Any] = (None, None)
         self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
@@ -460,6 +468,8 @@ class ShoalTrainer(Trainer):
         if not step.commit():
             state.num_input_tokens_seen, self._total_train_tokens = tokens
             return
+        are_all_busy = run.mode.is_held and all(step.plan.all_shares)
+        self._trained_together = step.plan.membership if are_all_busy else None
         self._call_event("on_optimizer_step")
         is_stepped = not isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR)
         rate = (
@@ -713,6 +723,8 @@ class ShoalTrainer(Trainer):
         run, control, (norm, lr) = self._run, self.control, self._last_update
         if control.should_log or control.should_evaluate or control.should_save:
             with run.fleet.long_operation(), self._sharing_log(), ExitStack() as stack:
+                if self._trained_together == run.interface.session.membership:
+                    stack.enter_context(hiding_parallel_mode(False))  # as for a subclass's losses
                 if control.should_evaluate or control.should_save:
                     stack.enter_context(run.workers.showing(run.workers.exchange_output_model()))
                 self._maybe_log_save_evaluate(
@@ -753,12 +765,12 @@ class ShoalTrainer(Trainer):
 
     @wraps(Trainer.evaluate)
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        with running_loop():
+        with hiding_parallel_mode():
             return super().evaluate(*args, **kwargs)
 
     @wraps(Trainer.predict)
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        with running_loop():
+        with hiding_parallel_mode():
             return super().predict(*args, **kwargs)
 
     def evaluation_loop(
