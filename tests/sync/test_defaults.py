@@ -62,6 +62,11 @@ def test_the_period_suits_any_fragments_and_delay(fragments, delay, updates):
 @pytest.mark.parametrize(
     ("rule", "updates", "problem"),
     [
+        (
+            Leader(groups=2, sync_every=16, pull=0.5, global_sync_every=2048),
+            1000,
+            "between the groups",
+        ),
         (DiLoCo(), 200, "allow no round, so the workers mostly train apart"),
         (DiLoCo(), 1000, "allow 2 rounds, but this outer momentum needs about 50"),
         (DiLoCo(sync_every=300, fragments=3), 1000, "allow 3 rounds"),

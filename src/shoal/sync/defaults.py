@@ -97,7 +97,10 @@ def _choose_period(name: str, given: Mapping[str, Any], updates: int | None) -> 
 
 
 def _choose_outer_step(given: Mapping[str, Any], amplification: float) -> dict[str, float]:
-    """If one of the two keys is given, the other one completes the amplification as far as it can."""
+    """If one of the two keys is given, the other one is lowered so that the amplification is not exceeded.
+
+    It is never raised, since a user who lowers one key wants a shorter outer step.
+    """
     lr, momentum = given.get("outer_lr", 1.0), given.get("outer_momentum")
     if isinstance(momentum, int | float) and 0 <= momentum < 1:
         return {"outer_lr": min(1.0, float(f"{amplification * (1 - momentum):.2g}"))}
@@ -166,4 +169,11 @@ def _describe_problem(settings: Mapping[str, Any], updates: int) -> str | None:
         return (
             f"{start}, too few for pull={pull:g}. The model will be about as good as one worker's."
         )
+    if settings.get("groups", 1) != 1:
+        global_period = settings["global_sync_every"]
+        if updates // global_period < _NEEDED_ROUNDS:
+            return (
+                f"With global_sync_every={global_period}, the run's {updates:,} updates allow too few "
+                "rounds between the groups, so they mostly train apart."
+            )
     return None

@@ -201,6 +201,10 @@ def can_resume_sync(earlier: str | None, given: str, chosen: Mapping[str, object
     """Whether a run that has the ``earlier`` ``--sync``, or none, can continue with the ``given`` one.
 
     It may repeat or omit the settings that the run has ``chosen``.
+
+    Example:
+        >>> can_resume_sync("diloco", "diloco:outer_lr=1", {"outer_lr": 1.0})
+        True
     """
     if earlier is None:
         return False
@@ -208,7 +212,16 @@ def can_resume_sync(earlier: str | None, given: str, chosen: Mapping[str, object
     stored = {key: str(value) for key, value in chosen.items()}
     settings, given_settings = stored | settings, stored | given_settings
     keys = {*settings, *given_settings}.difference(_CHANGEABLE_SYNC_KEYS)
-    return name == given_name and all(settings.get(key) == given_settings.get(key) for key in keys)
+    pairs = [(settings.get(key), given_settings.get(key)) for key in keys]
+    return name == given_name and all(_are_same_values(*pair) for pair in pairs)
+
+
+def _are_same_values(one: str | None, other: str | None) -> bool:
+    """Compare numbers as such, so that ``1`` is ``1.0``."""
+    try:
+        return one == other or float(one or "") == float(other or "")
+    except ValueError:
+        return False
 
 
 def parse_growth(text: str) -> tuple[float, ...]:

@@ -31,6 +31,9 @@ class RunLength:
         self.schedule = schedule
         self.max_epochs: int | None = None
         self.max_steps: int | None = None
+        # Where a checkpoint of the script's own begins the run.
+        self.first_step = 0
+        self.first_epoch = 0
         self.max_samples: int | None = None
         self.growth: BatchGrowth | None = None
         self.stop_requested = False
@@ -165,6 +168,15 @@ def count_epoch_steps(source: BatchSource | None, global_batch: int) -> int:
     batches = Fraction(source.length or 0, global_batch)
     steps = math.floor(batches) if source.reader.settings.drop_last else math.ceil(batches)
     return min(filter(None, (steps, source.limit_steps)), default=0)
+
+
+def count_own_steps(length: RunLength, source: BatchSource | None, global_batch: int) -> int:
+    """Like :func:`count_run_steps`, without those before the checkpoint from which the script began."""
+    total = count_run_steps(length, source, global_batch)
+    epoch_steps = count_epoch_steps(source, global_batch)
+    if length.first_step or not (length.max_epochs and epoch_steps):
+        return max(1, total - length.first_step) if total else 0
+    return max(1, min(total, (length.max_epochs - length.first_epoch) * epoch_steps))
 
 
 def count_run_steps(length: RunLength, source: BatchSource | None, global_batch: int) -> int:

@@ -7,7 +7,7 @@ from typing import Any
 
 from shoal.distributed.control.overrides import RunOverrides, format_sync, parse_sync
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.session.length import count_run_steps
+from shoal.fleet.session.length import count_own_steps
 from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.sync.defaults import Shortfall, find_shortfall
 
@@ -60,7 +60,7 @@ class RoundPlanner:
 
     def _count_updates(self, global_batch: int, accumulation: int) -> int | None:
         session = self._session
-        steps = count_run_steps(session.length, session.epochs.source, global_batch)
+        steps = count_own_steps(session.length, session.epochs.source, global_batch)
         return max(1, steps // accumulation) if steps else None
 
     def _describe_rule(self) -> bool:

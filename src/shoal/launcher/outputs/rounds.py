@@ -12,8 +12,12 @@ Row = Mapping[str, Any]
 
 
 def summarize_rounds(events: Sequence[Row]) -> dict[str, object] | None:
-    """Return the summary's ``rounds``, or None unless ``events`` end a run under a sync rule."""
-    by_worker = {e.get("worker"): e for e in events if e.get("kind") == "rounds" and "count" in e}
+    """Return the summary's ``rounds``, or None unless ``events`` end a run under a rule that has rounds."""
+    by_worker = {
+        e.get("worker"): e
+        for e in events
+        if e.get("kind") == "rounds" and e.get("count") is not None
+    }
     totals = list(by_worker.values())
     if not totals:
         return None

@@ -55,6 +55,16 @@ def test_a_resume_for_more_steps_keeps_the_choice(tmp_path, caplog):
 
 
 @pytest.mark.usefixtures("local_sgd")
+def test_a_run_from_the_scripts_own_checkpoint_plans_for_what_is_left(caplog):
+    model, _, fleet = start()
+    with fleet:
+        for _ in fleet.epochs(1000, start=997):
+            train(model, fleet, fleet.batches(torch.ones(8, 1), local_batch=1))
+    (line,) = list_choices(caplog)
+    assert "sync_every=2,wire=bf16, chosen for 24 updates" in line
+
+
+@pytest.mark.usefixtures("local_sgd")
 def test_a_plain_loop_plans_in_updates_not_batches(caplog):
     model, optimizer, fleet = start()
     with fleet:

@@ -90,7 +90,7 @@ def log_totals(
             "step": step,
             "rule": rounds.rule.name,
             "trigger": trigger,
-            "count": rounds.totals.count,
+            "count": None if rounds.rule.period is None else rounds.totals.count,
             "round_bytes": rounds.totals.payload_bytes,
             "round_seconds": round(rounds.totals.seconds, 4),
             "training_seconds": round(rounds.totals.training_seconds, 4),
