@@ -57,6 +57,12 @@ _LAUNCH_RECORDS = {
 }
 _VALIDATION_COUNTERS = {"batch_progress", "_max_batches", "_seen_batches_per_dataloader"}
 _SAVE_HOOK = re.compile(r".*\.(on_save_checkpoint|state_dict)")
+_CHECKPOINT_PATHS = {
+    "best_k_models",
+    "kth_best_model_path",
+    "best_model_path",
+    "_last_checkpoint_saved",
+}
 _LOG_DIRECTORY = ("TensorBoardCallback", "logging_dir")
 _RANDOM_STATE_FILE = re.compile(r"rng_state(_\d+)?\.pth|random_states_\d+\.pkl")
 
@@ -177,10 +183,16 @@ def _is_ddp_record(difference: Difference) -> bool:
     return any(difference.keys[-len(keys) :] == keys for keys in _DDP_RECORDS)
 
 
-def _is_log_directory(difference: Difference) -> bool:
+def _is_primarys_path(difference: Difference) -> bool:
+    if (
+        not difference.source.startswith("values of rank")
+        or difference.source == "values of rank 0"
+    ):
+        return False
+    if "ModelCheckpoint" in difference.keys:  # Rank 0's own are compared, and so are the files.
+        return bool(_CHECKPOINT_PATHS & set(difference.keys))
     is_unset = difference.kind is Kind.CHANGED and difference.reference is None
-    is_primary = difference.source == "values of rank 0"
-    return is_unset and not is_primary and difference.keys[-2:] == _LOG_DIRECTORY
+    return is_unset and difference.keys[-2:] == _LOG_DIRECTORY
 
 
 def _is_further_save_hook(difference: Difference) -> bool:
@@ -273,10 +285,10 @@ DDP_RECORDS = Entry(
     "No framework opens the process group or wraps the model.",
     _is_ddp_record,
 )
-LOG_DIRECTORY = Entry(
-    "TensorBoard's directory",
-    "Every worker knows it, because it may become rank 0.",
-    _is_log_directory,
+PRIMARYS_PATHS = Entry(
+    "The primary's paths",
+    "Every worker knows them, because it may become rank 0.",
+    _is_primarys_path,
 )
 SAVE_HOOKS = Entry(
     "Save hooks", "They also run for shoal's own checkpoints.", _is_further_save_hook
@@ -337,7 +349,7 @@ PARTIAL_MEANS = Entry(
 )
 # The first entry that covers a difference takes it.
 ENTRIES = (
-    *(TIMES, ROUNDING, TRAIN_LOSS, RANDOM_STATE_FILES, DDP_RECORDS, LOG_DIRECTORY, SAVE_HOOKS),
+    *(TIMES, ROUNDING, TRAIN_LOSS, RANDOM_STATE_FILES, DDP_RECORDS, PRIMARYS_PATHS, SAVE_HOOKS),
     *(
         LOADER_HOOKS,
         EVALUATION_SHARES,

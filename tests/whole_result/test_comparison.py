@@ -333,7 +333,7 @@ EXAMPLES = {
     accepted.TRAIN_LOSS: write_values({"train_loss": 0.5}, {"train_loss": 0.7}),
     accepted.RANDOM_STATE_FILES: lambda runs: runs.write("rng_state_1.pth", {}, None, torch.save),
     accepted.DDP_RECORDS: write_values({"_setup_devices": "cpu:0"}, {"_setup_devices": "cpu"}),
-    accepted.LOG_DIRECTORY: record_log_directory,
+    accepted.PRIMARYS_PATHS: record_log_directory,
     accepted.SAVE_HOOKS: record_hooks([END], [SAVE, END]),
     accepted.EVALUATION_SHARES: record_hooks(
         [VALIDATION],
