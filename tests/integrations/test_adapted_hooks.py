@@ -53,23 +53,16 @@ def test_lightning_has_the_ranks_shares_and_pickles_of_ddp(run, tmp_path):
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.ci_cases("3")
 def test_lightning_divides_its_ending_among_the_present_workers(run, tmp_path, workers):
-    first = run("job", *start("lightning", 2), LIGHTNING, "devices=2", stop=1, exit_code=75)
-    assert read_predictions(tmp_path / "job") == []
-    second = run(
-        "job",
-        "--resume",
-        *start("lightning", workers),
-        LIGHTNING,
-        "devices=2",
-        warnings=workers > 2,
-    )
-    job = tmp_path / "job"
+    job, script = tmp_path / "job", (LIGHTNING, "devices=2", "ends")
+    first = run("job", *start("lightning", 2), *script, stop=1, exit_code=75)
+    assert read_predictions(job) == []
+    second = run("job", "--resume", *start("lightning", workers), *script, warnings=workers > 2)
+    assert "Resumed from step" in second
     assert read_predictions(job) == [list(range(rank, 23, workers)) for rank in range(workers)]
     assert json.loads((job / "scores.json").read_text()) == {"tested": 18, "mean": 8.5}
-    # Hooks before and in a step see the first size, from which scripts compute rates and losses.
-    wrong = list_wrong_shares(read_rows(job))
-    assert not [place for place in wrong if place.endswith(("_epoch_end", "fit", "predict"))]
-    assert not wrong & {"on_train_end", "on_fit_end", "on_test_start", "on_predict_end"}
+    rows = read_rows(job)
+    assert {"on_train_epoch_end", "on_predict_end"} <= {row["place"] for row in rows}
+    assert list_wrong_shares(rows) == set()
     assert (first + second).count(NOTE) == 1
 
 

@@ -42,9 +42,13 @@ class Runs:
         assert self.codes[folder][-1] == 0, self.read_output(folder)
         return json.loads((self.directory / folder / f"{case}.json").read_text())
 
-    def assert_equals_ddp(self, folder, case):
+    def assert_equals_ddp(self, folder, case, workers=2):
         own, ddp = self.read(folder, case), self.read("ddp", case)
         assert own.pop("files") == ddp.pop("files")
+        if case in UNDIVIDED.split():  # Each worker that is present then counts the whole test set.
+            for scores in (ddp["scores"], ddp["log"][-1]):
+                names = ("metric", "sum", "gathered")
+                scores.update({name: scores[name] / 2 * workers for name in names})
         assert_close(own, ddp)
 
 
@@ -145,7 +149,7 @@ def test_fewer_workers_with_the_standalone_package(tmp_path):
         LIGHTNING_PACKAGE="pytorch_lightning",
     )
     for case in cases:
-        runs.assert_equals_ddp(case, case)
+        runs.assert_equals_ddp(case, case, workers=1)
     runs.assert_equals_ddp("survivor", "padded")
 
 

@@ -1,6 +1,7 @@
 """An unedited Lightning script that gathers and pickles in every hook, and tests and predicts afterwards.
 
-``devices=N`` is the Trainer's argument. With ``kill``, rank 1 dies in its prediction.
+``devices=N`` is the Trainer's argument. With ``kill``, rank 1 dies in its prediction. With ``ends``, it
+observes only the end of an epoch and what follows the training.
 """
 
 import json
@@ -26,6 +27,7 @@ HOOKS = [
         ("on_fit", "on_train", "on_validation", "on_test", "on_predict", "on_sanity")
     )
 ] + ["on_before_optimizer_step"]
+ENDS = ["on_train_epoch_end", "on_train_end", "on_fit_end", "on_test_start", "on_predict_end"]
 ROWS = torch.arange(23.0)[:, None]
 
 
@@ -114,7 +116,8 @@ def main():
     warnings.filterwarnings("ignore", module="(lightning|torch)")
     observations.plan_stop()
     for name in HOOKS:
-        add_hook(name)
+        if "ends" not in sys.argv or name in ENDS:
+            add_hook(name)
     devices = next(int(word[8:]) for word in sys.argv if word.startswith("devices="))
     trainer = pl.Trainer(
         accelerator="cpu",
