@@ -46,5 +46,7 @@ def describe_rounds(rounds: Row) -> str:
         return "The sync rule had no round."
     sent = format_bytes(rounds["payload_bytes"], decimal=True)
     text = f"{count:,} round{'s' * (count != 1)} sent {sent}"
-    share = rounds["time_share"]
-    return f"{text}." if share is None else f"{text} and took {share:.0%} of the training time."
+    if (share := rounds["time_share"]) is None:
+        return f"{text}."
+    percent = "under 1%" if share < 0.01 else f"{share:.0%}"
+    return f"{text} and took {percent} of the training time."
