@@ -32,7 +32,7 @@ from shoal.sync.defaults import FITTED_RULES, choose_settings, find_shortfall
         ("diloco", {"outer_momentum": 0.9}, 5000, 8, {"sync_every": 16, "outer_lr": 0.3}),
         ("diloco", {"outer_lr": 2}, 5000, 8, {"sync_every": 16, "outer_momentum": 0.33}),
         ("leader_gated", {}, 5000, 8, {"sync_every": 16, "outer_lr": 1, "outer_momentum": 0.67}),
-        ("sparse_loco", {}, 10**6, 3, {"sync_every": 16, "outer_lr": 1, "outer_momentum": 0.6}),
+        ("sparse_loco", {}, 10**6, 3, {"sync_every": 16, "outer_lr": 1, "outer_momentum": 0.5}),
         ("local_sgd", {}, 12_800, 2, {"sync_every": 40}),
         ("local_sgd", {"warmup_steps": 940}, 1000, 2, {"sync_every": 5}),
         ("leader", {}, 60, 2, {"sync_every": 5, "pull": 0.5}),

@@ -12,8 +12,7 @@ for U planned updates on each of N workers::
 
 An outer step moves A = outer_lr / (1 - outer_momentum) times as far as the workers' mean. The mean of more
 workers is less noisy, which allows a longer step. But the momentum lasts A rounds, and must have faded when
-the run ends. SparseLoCo has 1.25 sqrt(N + 1), since its messages hold only a part of each update.
-``benchmarks/sync/gain`` measures the result.
+the run ends. ``benchmarks/sync/gain`` measures the result.
 """
 
 from __future__ import annotations
@@ -36,7 +35,6 @@ _USUAL_PERIOD = 16
 _MOST_ROUNDS = 320
 _ROUNDS_PER_AMPLIFICATION = 6
 _MAX_AMPLIFICATION = 10 / 3
-_SPARSE_FACTOR = 1.25
 _PULL = 0.5
 # Below these, a rule gains little or nothing over one worker.
 _NEEDED_ROUNDS = 4
@@ -70,9 +68,8 @@ def choose_settings(
     elif name != "local_sgd":
         period = _read_count(given, "sync_every") or chosen["sync_every"]
         rounds = FEWEST_ROUNDS if updates is None else updates // period
-        by_workers = math.sqrt(workers + 1) * (_SPARSE_FACTOR if name == "sparse_loco" else 1)
-        amplification = min(by_workers, rounds / _ROUNDS_PER_AMPLIFICATION, _MAX_AMPLIFICATION)
-        chosen |= _choose_outer_step(given, max(1, amplification))
+        limits = math.sqrt(workers + 1), rounds / _ROUNDS_PER_AMPLIFICATION, _MAX_AMPLIFICATION
+        chosen |= _choose_outer_step(given, max(1, min(limits)))
     return {key: value for key, value in chosen.items() if key not in given}
 
 

@@ -114,7 +114,7 @@ def test_a_joiner_a_replacement_and_a_resume_keep_the_choice(run, tmp_path, monk
     events = '{ at_step = 20, join = 2 }, { at_step = 60, kill = 1, name = "w0" }'
     output = run("--no-report --workers=2 --sync=sparse_loco", 1200, 0.05, events)
     (rule,) = read_rules(tmp_path)
-    assert "outer_momentum=0.54" in rule and (tmp_path / "w3.rule").exists()
+    assert "outer_momentum=0.42" in rule and (tmp_path / "w3.rule").exists()
     assert list_warnings(output) == []
     before = read_rounds(tmp_path)["count"]
     monkeypatch.setenv("EPOCHS", "2")
