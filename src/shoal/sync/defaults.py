@@ -40,6 +40,7 @@ _PULL = 0.5
 _NEEDED_ROUNDS = 4
 _NEEDED_TOTAL_PULL = 5
 _NEEDED_ROUNDS_PER_AMPLIFICATION = 5
+_NEEDED_ROUNDS_PER_SQUARED_AMPLIFICATION = 1.5  # A momentum of 0.9 still does harm at 78 rounds.
 _MOMENTUM_KEYS = ("outer_momentum", "slow_momentum", "block_momentum")
 
 
@@ -144,7 +145,11 @@ def find_shortfall(rule: SyncRule[Any], *, updates: int, workers: int) -> Shortf
 def _count_momentum_rounds(settings: Mapping[str, Any]) -> int:
     """Count the rounds that the rule's outer momentum needs."""
     momentum = next((settings[key] for key in _MOMENTUM_KEYS if key in settings), 0)
-    return round(_NEEDED_ROUNDS_PER_AMPLIFICATION / (1 - momentum)) if momentum else 0
+    if not momentum:
+        return 0
+    amplification = 1 / (1 - momentum)
+    linear = _NEEDED_ROUNDS_PER_AMPLIFICATION * amplification
+    return round(max(linear, _NEEDED_ROUNDS_PER_SQUARED_AMPLIFICATION * amplification**2))
 
 
 def _describe_problem(settings: Mapping[str, Any], updates: int) -> str | None:

@@ -47,7 +47,7 @@ class DiLoCo(PeriodicRule[DiLoCoState]):
         D = c - mean x;   b <- mu b + D;   c <- c - outer_lr (D + mu b)
         x <- c + mixing (x - c)                                  ``delay`` steps later
 
-    The defaults are the paper's, for runs of 25,000 steps or more. ``--sync diloco``
+    The defaults are the paper's, for runs of 75,000 steps or more. ``--sync diloco``
     [fits them to the run](sync-rules.md#what-the-run-chooses).
 
     Args:

@@ -10,7 +10,7 @@ import shoal
 
 RULES = {
     "Leader": shoal.sync.Leader(sync_every=2, pull=0.2),
-    "DiLoCo": shoal.sync.DiLoCo(sync_every=2, outer_momentum=0.8),
+    "DiLoCo": shoal.sync.DiLoCo(sync_every=2, outer_momentum=0.7),
     "SparseLoCo": shoal.sync.SparseLoCo(sync_every=2),
 }
 model = task.make_classifier()
