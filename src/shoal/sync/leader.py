@@ -71,8 +71,10 @@ class Leader(ScoringRule[LeaderState]):
     """Pull every worker toward the one with the lowest loss, every ``sync_every`` optimizer steps.
 
     Use it when workers may be faulty, or when none may wait for another. Nothing is averaged, so a bad
-    worker does not affect the others. A round sends half the bytes of averaging, but more workers save few
-    steps, so on a slow link with healthy workers, [choose a rule that averages](sync-rules.md#choose-a-rule).
+    worker does not affect the others. A round sends half the bytes of averaging, but gains less from more
+    workers, so with healthy ones, [choose a rule that averages](sync-rules.md#choose-a-rule). The default
+    pull needs a run of several thousand steps. ``--sync leader``
+    [fits it to the run](sync-rules.md#what-the-run-chooses).
 
     After the optimizer step, with group leader z and global leader z_G::
 

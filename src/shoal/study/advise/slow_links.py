@@ -47,6 +47,11 @@ MAX_WORKERS = 1024
 _FEWEST_COMPARED_ROUNDS = 4
 _PROBE_ELEMENTS = 4096
 _ANY_SCRIPT = ("train.py",)
+# From ``python -m benchmarks.sync.gain --updates 200 1000``.
+_PERIOD_COST = (
+    "In shoal's benchmark of 200 and 1,000 updates, diloco keeps 90% of all-reduce's improvement over one "
+    "worker at a period of 16, and 57% at 64."
+)
 _NEXT_STEP = (
     "To measure a rule, run the script with it on this many workers at two periods, on any link. "
     "Then pass an all-reduce or one-worker run of the same length to `shoal advise`, with --link and "
@@ -216,7 +221,7 @@ def _describe_longer_period(option: RuleOption, step_seconds: float) -> list[str
     return [
         f"--sync {option.rule} alone would choose a period of {usual:,}, and take at least "
         f"{format_duration(seconds)}. The period of {option.period:,} saves that time, but gives a worse "
-        "model at equal steps."
+        f"model at equal steps. {_PERIOD_COST}"
     ]
 
 
