@@ -66,7 +66,8 @@ def test_a_run_prints_its_choice_and_its_rounds(run, tmp_path):
     assert float(re.search(r"weight (\S+)", output)[1]) == pytest.approx(weight + 2)
     rounds = read_rounds(tmp_path)
     assert (rounds["count"], rounds["payload_bytes"]) == (12, 12 * 2 * 4)
-    sentence = f"12 rounds sent 96 B and took {rounds['time_share']:.0%} of the training time."
+    percent = "under 1%" if rounds["time_share"] < 0.01 else f"{rounds['time_share']:.0%}"
+    sentence = f"12 rounds sent 96 B and took {percent} of the training time."
     assert 0 < rounds["time_share"] < 1
     assert sentence in output and sentence in (tmp_path / "run/report.html").read_text()
 
