@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 from collections.abc import Sequence
 from dataclasses import astuple, replace
 from itertools import product
@@ -26,7 +27,7 @@ OPTIONS = (*_RULES, "random_leader", "diloco:sync_every=64", *_CLASSES)
 
 
 class LossCache:
-    """Simulates each cell and rule once."""
+    """Simulates each cell and rule once. Delete its file after a change to a script or to a rule's code."""
 
     def __init__(self) -> None:
         self._path = DATA / "losses.jsonl"
@@ -73,7 +74,8 @@ def main() -> None:
     _print_row(["", "Mean", "Lowest", *(f"{c.script} {c.workers} x {c.updates}" for c in cells)])
     for option in arguments.sync:
         gains = [measure_gain(cache, option, cell, arguments.seeds) for cell in cells]
-        _print_row([option, fmean(gains), min(gains), *gains])
+        lowest = math.nan if any(map(math.isnan, gains)) else min(gains)  # A run has diverged.
+        _print_row([option, fmean(gains), lowest, *gains])
 
 
 if __name__ == "__main__":

@@ -764,12 +764,12 @@ class ShoalTrainer(Trainer):
                 self.state.log_history[first:] = rows
 
     @wraps(Trainer.evaluate)
-    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         with hiding_parallel_mode():
             return super().evaluate(*args, **kwargs)
 
     @wraps(Trainer.predict)
-    def predict(self, *args: Any, **kwargs: Any) -> Any:
+    def predict(self, *args: Any, **kwargs: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         with hiding_parallel_mode():
             return super().predict(*args, **kwargs)
 
@@ -884,7 +884,12 @@ class ShoalTrainer(Trainer):
     def _save_whole_model(self, output_dir: str | None, _internal_call: bool) -> None:
         is_kept = self.args.should_save and not _internal_call
         directory = Path(output_dir or self._output_dir)
-        with bucket_files.keeping_changes(directory) if is_kept else nullcontext():
+        with ExitStack() as stack:
+            if is_kept:
+                stack.enter_context(bucket_files.keeping_changes(directory))
+            if self.fleet is not None and self._run.mode.is_held:  # for training_args.bin
+                ranks = self._run.counter.planned_workers
+                stack.enter_context(patching(self.args.distributed_state, num_processes=ranks))
             super().save_model(output_dir, _internal_call)
 
     @property
