@@ -112,7 +112,7 @@ def test_a_frozen_part_stays_on_the_cpu(group, tmp_path, options) -> None:
         model.head = model.head.module
         return model
 
-    train(2, False, "run")
+    train(3, False, "run")  # A run that ends on a round would omit its outer step.
     resumed = train(4, True, "run")
     if "sync" in options:
         expected = train(4, False, "whole")

@@ -31,7 +31,6 @@ class RunLength:
         self.schedule = schedule
         self.max_epochs: int | None = None
         self.max_steps: int | None = None
-        # Where a checkpoint of the script's own begins the run.
         self.first_step = 0
         self.first_epoch = 0
         self.max_samples: int | None = None
@@ -39,6 +38,11 @@ class RunLength:
         self.stop_requested = False
         self._total_samples: int | None = None
         self._end_samples: int | None = None  # A planned end that schedules ignore.
+
+    def start_at(self, *, step: int | None = None, epoch: int | None = None) -> None:
+        """Note where a checkpoint of the script's own begins the run."""
+        self.first_step = self.first_step if step is None else step
+        self.first_epoch = self.first_epoch if epoch is None else epoch
 
     def request_stop(self) -> None:
         """Ask the loop to stop all workers after the current step."""

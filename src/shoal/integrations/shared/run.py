@@ -384,7 +384,8 @@ class TrainerRun:
             whole = 0 if self.counter.epoch_batches == math.inf else int(self.counter.epoch_batches)
             self.counter.position = EpochPosition(epoch - 1, batches=whole)
         self._first_position = copy.copy(self.position)
-        self._first_step = self.interface.session.length.first_step = step
+        self._first_step = step
+        self.interface.session.length.start_at(step=step)
         self.files.start_at(step)
         length = self.source.length or 0
         progress.samples = reader.size
