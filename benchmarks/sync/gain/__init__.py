@@ -1,7 +1,6 @@
 """Measure how much of all-reduce's improvement over one worker a sync rule keeps.
 
-    python -m benchmarks.sync.gain --updates 200 1000
-    python -m benchmarks.sync.gain --updates 5000 --seeds 1
+    python -m benchmarks.sync.gain
     python -m benchmarks.sync.gain --scripts tuning --seeds 1 --sync diloco:outer_momentum=0.3
 
 A rule's gain is (alone - rule) / (alone - all-reduce), in the held-out loss of the saved model after
