@@ -178,7 +178,7 @@ class AdaptedDDPStrategy(AdaptedStrategy, _UnwrappedDDPStrategy):  # pyright: ig
             self._check_all_shares(f"trainer.{call.value}()")  # pyright: ignore
 
     def _check_all_shares(self, call: str) -> None:
-        """Nobody takes over the share of a worker that is lost outside training."""
+        """Raise if a worker was lost in this call. Outside training, its samples are not reassigned."""
         ranks: list[Any] = [None] * self.world_size
         dist.all_gather_object(ranks, self.global_rank)
         if len(set(ranks)) < self.world_size:
