@@ -1,7 +1,6 @@
-"""Write the measured tables of the papers' guides from the stored results.
+"""Write the measured tables of the papers' guides and of the README from the stored results.
 
 A page names each table in a comment above it. ``papers/claims.toml`` has the wording of the claims.
-The README's count of the verdicts is rewritten too.
 """
 
 import inspect
@@ -19,21 +18,33 @@ from typing import Any
 
 from shoal.cli.reproduce import reproduce
 from shoal.reproduce.cifar10 import forecast
-from shoal.reproduce.cifar10.plan import load_plan
+from shoal.reproduce.cifar10.plan import PlannedSeeds, load_plan
 from shoal.reproduce.context import ReproductionOptions
 from shoal.reproduce.harness import run_paper
-from shoal.reproduce.paper import ClaimResult, ClaimVerdict, Paper, load_paper
+from shoal.reproduce.paper import (
+    BETTER_THAN_CLAIMED,
+    TOO_FEW_SEEDS,
+    Claim,
+    ClaimResult,
+    ClaimVerdict,
+    Paper,
+    load_paper,
+)
 from shoal.reproduce.result import ReproductionResult, format_value
 
 DOCS = Path(__file__).parent
-PAGES = sorted(DOCS.glob("papers/*.md"))
+PAGES = [DOCS.parent / "README.md", *sorted(DOCS.glob("papers/*.md"))]
 TABLE = re.compile(r"(<!-- docs/verdicts.py writes the table (\S+)\. -->\n\n)(?:\|.*\n)*")
-README = DOCS.parent / "README.md"
-README_MARKER = "<!-- docs/verdicts.py writes the next paragraph. -->\n\n"
 RESULTS = DOCS.parent / "results"
 COMMANDS = {command.name: command.callback for command in reproduce.registered_commands}
-OPEN = "open: too few seeds"
-BEATEN = "better than claimed"
+OPEN = f"open: {TOO_FEW_SEEDS}"
+COUNTED_VERDICTS = (
+    "shown",
+    BETTER_THAN_CLAIMED,
+    "contradicted",
+    "no such effect at this scale",
+    OPEN,
+)
 # The guide that takes a reproduction's claims until claims.toml places them.
 GUIDES = {"dynamic": "dynamic-sgd", "leader": "leader-sgd", "batch-size": "batch-size"}
 
@@ -90,13 +101,11 @@ def describe_measurement(value: Any, template: str) -> str:
 
 
 def name_verdict(claim: ClaimResult, wording: Mapping[str, str]) -> str:
-    """Return "shown", "not run", or why a claim is not shown. A tie may have been beaten."""
+    """Return "shown", "not run", or why a claim is not shown."""
     if claim.verdict is not ClaimVerdict.NOT_SHOWN:
         return str(claim.verdict)
-    if wording.get("beaten") == "below" and claim.value["interval"][1] < 0:
-        return BEATEN
     reason = claim.reason or wording.get("reason", "")
-    return OPEN if reason == forecast.OPEN else reason
+    return OPEN if reason == TOO_FEW_SEEDS else reason
 
 
 def describe_verdict(claim: ClaimResult, wording: Mapping[str, str]) -> str:
@@ -196,20 +205,30 @@ def describe_controls(result: ReproductionResult) -> str:
         ("16 workers with `pull=0`: the leader, and the mean", "no-pull", "leader", "mean"),
         ("One worker: its last weights, and their running average", "single", "last", "average"),
     ]
+    seeds = result.raw["leader-control"]["seeds"]
     rows = [
-        [title, errors[method, one], errors[method, averaged]]
+        [title, str(seeds[method]), errors[method, one], errors[method, averaged]]
         for title, method, one, averaged in trainings
     ]
-    return format_table(["Training", "One model", "Averaged weights"], rows)
+    return format_table(["Training", "Seeds", "One model", "Averaged weights"], rows)
 
 
 def describe_baselines(result: ReproductionResult) -> str:
     def describe(title: str, experiment: str, method: str, level: float) -> list[str]:
         rows = read_table(result, experiment)
         (row,) = (row for row in rows if (row["method"], row["to error"]) == (method, level))
-        return [title, row["last error"], f"{level:g}", row["s at 1 Gbit/s"], row["s at 10 Gbit/s"]]
+        seeds = result.raw[experiment]["seeds"][method.split()[0]]
+        seconds = [row["s at 1 Gbit/s"], row["s at 10 Gbit/s"]]
+        return [title, str(seeds), row["last error"], f"{level:g}", *seconds]
 
-    head = ["Method", "Last error", "Target error", "Seconds to it at 1 Gbit/s", "At 10 Gbit/s"]
+    head = [
+        "Method",
+        "Seeds",
+        "Last error",
+        "Target error",
+        "Seconds to it at 1 Gbit/s",
+        "At 10 Gbit/s",
+    ]
     rows = [
         describe("Leader SGD on 4 workers", "leader-4", "leader (mean)", 35),
         describe("EASGD's center on 4 workers", "leader-4", "easgd (center)", 35),
@@ -260,13 +279,25 @@ def read_extensions(result: ReproductionResult) -> dict[str, dict[str, ClaimResu
     }
 
 
-def describe_needed_seeds(result: ReproductionResult, judged: ClaimResult, added: int = 0) -> str:
-    """Give the seeds that would decide a claim, and their CPU-hours. It has had ``added`` new ones."""
-    spread = read_spread(result, judged, added)
-    needed = forecast.count_needed_seeds(result.paper.claims[judged.id], spread)
-    return (
-        f"{needed} ({needed * load_plan()[judged.id].hours_per_seed:.1f})" if needed else "too many"
-    )
+def find_planned_seeds(result: ReproductionResult, id: str) -> PlannedSeeds:
+    """Return the seeds that were planned for the experiment of a claim."""
+    plan = load_plan()
+    (experiment,) = (e for e in result.paper.experiments if id in e.claims)
+    (planned,) = (plan[each] for each in experiment.claims if each in plan and plan[each].count)
+    return planned
+
+
+def describe_needed_seeds(claim: Claim, spread: forecast.Spread, planned: PlannedSeeds) -> str:
+    """Give the seeds that would decide a claim, and their CPU-hours at the cost of the planned ones."""
+    needed = forecast.count_needed_seeds(claim, spread)
+    return f"{needed} ({needed * planned.hours_per_seed:.1f})" if needed else "too many"
+
+
+def is_undecided(result: ReproductionResult, judged: ClaimResult) -> bool:
+    """A tie is undecided also while the method is known to be better, but not by how much."""
+    if judged.reason not in (TOO_FEW_SEEDS, BETTER_THAN_CLAIMED):
+        return False
+    return not forecast.is_decided(result.paper.claims[judged.id], judged.value["interval"])
 
 
 def read_spread(result: ReproductionResult, judged: ClaimResult, added: int = 0) -> forecast.Spread:
@@ -279,14 +310,14 @@ def describe_plan(result: ReproductionResult) -> str:
     plan = load_plan()
     earlier = {id: parts["earlier"] for id, parts in read_extensions(result).items()}
     first = (earlier.get(claim.id, claim) for claim in result.claims)
-    claims = {claim.id: claim for claim in first if claim.reason == forecast.OPEN}
+    claims = {claim.id: claim for claim in first if is_undecided(result, claim)}
     if claims.keys() != plan.keys():
         raise ValueError(f"plan.toml must list exactly the open claims: {sorted(claims)}.")
     rows = []
     for id, planned in plan.items():
         spread = read_spread(result, claims[id])
         row = [f"`{id}`", describe_measurement(claims[id].value, "{summary}"), str(spread.seeds)]
-        row.append(describe_needed_seeds(result, claims[id]))
+        row.append(describe_needed_seeds(result.paper.claims[id], spread, planned))
         if planned.count:
             chance = forecast.estimate_chance(result.paper.claims[id], spread, planned.count)
             row += [
@@ -301,26 +332,49 @@ def describe_plan(result: ReproductionResult) -> str:
 
 
 def describe_new_seeds(result: ReproductionResult) -> str:
-    """Give each planned claim's new seeds alone and with the earlier ones, once all have run."""
-    extensions, wordings = read_extensions(result), read_wordings()
+    """Give each claim's new seeds alone and with the earlier ones, once all have run."""
+    plan, extensions = load_plan(), read_extensions(result)
     rows = []
-    for id, planned in load_plan().items():
+    for id in dict.fromkeys([*plan, *extensions]):
         if id in extensions:
             alone, together = extensions[id]["alone"], extensions[id]["together"]
-            figures = [describe_measurement(each.value, "{summary}") for each in (alone, together)]
-            is_open = together.reason == forecast.OPEN
-            needed = describe_needed_seeds(result, together, planned.count) if is_open else ""
-            rows.append([f"`{id}`", *figures, describe_verdict(together, wordings[id]), needed])
-        elif planned.count:
-            rows.append([f"`{id}`", "Not all have run", "", "", ""])
-    head = ["Claim", "New seeds alone", "With the earlier ones", "Verdict"]
-    return format_table([*head, "Further seeds needed (CPU-hours)"], rows)
+            row = [f"`{id}`"]
+            for each in (alone, together):
+                figure = describe_measurement(each.value, "{summary}")
+                row.append(f"{figure}: {describe_verdict(each, {})}")
+            needed = ""
+            if is_undecided(result, together):
+                planned = find_planned_seeds(result, id)
+                spread = read_spread(result, together, planned.count)
+                needed = describe_needed_seeds(result.paper.claims[id], spread, planned)
+            rows.append([*row, needed])
+        elif plan[id].count:
+            rows.append([f"`{id}`", "Not all have run", "", ""])
+    head = ["Claim", "New seeds alone", "With the earlier ones", "Further seeds needed (CPU-hours)"]
+    return format_table(head, rows)
+
+
+def count_verdicts(longest: Iterable[ClaimResult], smaller: Iterable[ClaimResult]) -> str:
+    """Count the verdicts by the size of the runs, for the papers' claims and for shoal's own."""
+    wordings = read_wordings()
+    own = {id for g in read_guides().values() for tests in g["shoal"].values() for id in tests}
+    counts: dict[str, Counter[str]] = defaultdict(Counter)
+    for size, claims in (("longest", longest), ("smaller", smaller)):
+        for claim in claims:
+            owner = "shoal's own" if claim.id in own else "The papers'"
+            verdict = name_verdict(claim, wordings.get(claim.id, {}))
+            counts[f"{owner}, in the {size} runs"][verdict] += 1
+    found = (verdict for row in counts.values() for verdict in row)
+    verdicts = list(dict.fromkeys([*COUNTED_VERDICTS, *found]))
+    rows = [[title, *(str(counts[title][v]) for v in verdicts)] for title in sorted(counts)]
+    return format_table(["Claims", *map(str.capitalize, verdicts)], rows)
 
 
 def render_pages(result: ReproductionResult) -> dict[Path, str]:
     """Return each page with its tables rewritten. ``result`` is that of the CIFAR-10 runs."""
-    verdicts = read_stored_verdicts() | {claim.id: claim for claim in result.claims}
-    tables = describe_claims(verdicts) | {
+    smaller = read_stored_verdicts()
+    tables = describe_claims(smaller | {claim.id: claim for claim in result.claims}) | {
+        "counts": count_verdicts(result.claims, smaller.values()),
         "controls": describe_controls(result),
         "baselines": describe_baselines(result),
         "outputs": describe_outputs(),
@@ -338,33 +392,6 @@ def render_pages(result: ReproductionResult) -> dict[Path, str]:
     return pages
 
 
-def summarize_verdicts(claims: Sequence[ClaimResult]) -> str:
-    wordings = read_wordings()
-    counts = Counter(name_verdict(claim, wordings.get(claim.id, {})) for claim in claims)
-    missing = counts.pop(str(ClaimVerdict.NOT_RUN), 0)
-    total, shown = counts.total(), counts.pop(str(ClaimVerdict.SHOWN), 0)
-    contradicted, undecided = counts.pop("contradicted", 0), counts.pop(OPEN, 0)
-    text = (
-        f"Of the {total} claims in the longest runs, **{shown} are shown, {contradicted} contradicted and "
-        f"{undecided} open** for lack of seeds."
-    )
-    if counts:
-        text += (
-            f" The others: {'; '.join(f'{name}, {count}' for name, count in counts.most_common())}."
-        )
-    if missing:
-        text += f" Claims that still lack runs: {missing}."
-    return text
-
-
-def update_readme(readme: str, result: ReproductionResult) -> str:
-    before, rest = readme.split(README_MARKER)
-    _, after = rest.split("\n\n", 1)
-    return f"{before}{README_MARKER}{summarize_verdicts(result.claims)}\n\n{after}"
-
-
 if __name__ == "__main__":
-    judged = judge_stored_runs()
-    for page, text in render_pages(judged).items():
+    for page, text in render_pages(judge_stored_runs()).items():
         page.write_text(text, "utf-8")
-    README.write_text(update_readme(README.read_text("utf-8"), judged), "utf-8")

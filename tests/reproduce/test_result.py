@@ -77,7 +77,7 @@ def test_report_escapes_text_and_embeds_figures(tmp_path: Path) -> None:
     assert "data:image/svg+xml;base64," in page and 'src="a.svg"' not in page
     assert "needs 9 seeds &amp; a week" in page
     assert 'class="bad">not shown' in page
-    assert "1 claims shown, 1 not shown, 1 not run" in page
+    assert "Claims: 1 shown, 1 not shown, 1 not run" in page
 
 
 @pytest.mark.parametrize(

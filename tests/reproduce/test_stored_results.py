@@ -11,13 +11,15 @@ from pathlib import Path
 import pytest
 
 from shoal.cli import build_command
-from shoal.reproduce.paper import load_paper
+from shoal.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
+from shoal.reproduce.result import ReproductionResult
 
 ROOT = Path(__file__).parents[2]
 REASONS = {
     "better than claimed",
     "contradicted",
     "no such effect at this scale",
+    "no valid measurement",
     "open: too few seeds",
 }
 VERDICTS = runpy.run_path(str(ROOT / "docs" / "verdicts.py"))
@@ -75,6 +77,8 @@ def test_each_guide_has_three_to_five_main_claims():
     ("interval", "verdict"),
     [
         ([-2.9, -0.6], "better than claimed"),
+        ([-2.0, -1.4], "better than claimed"),
+        ([-0.9, -0.1], "shown"),
         ([-2.9, 0.1], "open: too few seeds"),
         ([1.2, 2], "contradicted"),
     ],
@@ -82,7 +86,40 @@ def test_each_guide_has_three_to_five_main_claims():
 def test_a_method_that_beats_a_claimed_tie_is_better_than_claimed(interval, verdict):
     claim = replace(load_paper("cifar10").claims["leader-4-tie"], measure="")
     judged = claim.judge({"interval": interval})
-    assert VERDICTS["name_verdict"](judged, VERDICTS["read_wordings"]()[claim.id]) == verdict
+    assert VERDICTS["name_verdict"](judged, {}) == verdict
+
+
+def test_the_command_does_not_count_a_beaten_tie_as_a_failure():
+    paper = load_paper("cifar10")
+    claim = replace(paper.claims["leader-4-tie"], measure="")
+    judged = claim.judge({"interval": [-2.0, -1.4]})
+    result = ReproductionResult(paper, {claim.id: judged})
+    assert judged.describe_verdict() == "better than claimed"
+    assert result.describe_counts() == "0 shown, 1 better than claimed, 0 not shown, 28 not run"
+    assert result.all_tested_shown
+    assert claim.judge("a run collapsed").describe_verdict() == "not shown: no valid measurement"
+
+
+def test_the_counts_keep_the_papers_claims_apart_from_shoals():
+    def judge(id, reason=""):
+        verdict = ClaimVerdict.NOT_SHOWN if reason else ClaimVerdict.SHOWN
+        return ClaimResult(id, "", "", verdict=verdict, reason=reason)
+
+    longest = [
+        judge("budgets-long"),
+        judge("leader-16-center", "too few seeds"),
+        judge("dynamic-ramped-capped", "contradicted"),
+    ]
+    smaller = [judge("E1"), ClaimResult("E2", "", "")]
+    head, _, *rows = VERDICTS["count_verdicts"](longest, smaller).splitlines()
+    assert head.endswith(
+        "| Contradicted | No such effect at this scale | Open: too few seeds | Not run |"
+    )
+    assert rows == [
+        "| The papers', in the longest runs | 1 | 0 | 0 | 0 | 1 | 0 |",
+        "| The papers', in the smaller runs | 1 | 0 | 0 | 0 | 0 | 1 |",
+        "| shoal's own, in the longest runs | 0 | 0 | 1 | 0 | 0 | 0 |",
+    ]
 
 
 @pytest.mark.parametrize(

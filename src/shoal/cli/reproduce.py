@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 import textwrap
-from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -234,8 +233,6 @@ def _run(name: str, options: ReproductionOptions, *, as_json: bool, strict: bool
 def _show(result: ReproductionResult, directory: Path) -> None:
     from rich.console import Console
 
-    from shoal.reproduce.paper import ClaimVerdict
-
     console = Console(markup=False, highlight=False, emoji=False, soft_wrap=True)
 
     def print_item(text: str, prefix: str) -> None:
@@ -253,13 +250,11 @@ def _show(result: ReproductionResult, directory: Path) -> None:
     console.print(result.paper.title, style="bold")
     for claim in result.claims:
         console.print(
-            f"{claim.id}: {claim.describe_verdict()}", style=_VERDICT_COLORS[claim.verdict]
+            f"{claim.id}: {claim.describe_verdict()}", style=_VERDICT_COLORS.get(claim.outcome)
         )
         print_item(claim.criterion, "  criterion: ")
         print_item(result.describe_value(claim) or "nothing", "  measured: ")
-    counts = Counter(claim.verdict for claim in result.claims)
-    totals = ", ".join(f"{counts[verdict]} {verdict}" for verdict in ClaimVerdict)
-    console.print(f"claims: {totals}")
+    console.print(f"claims: {result.describe_counts()}")
     console.print(f"report: {directory / 'report.html'}")
 
 

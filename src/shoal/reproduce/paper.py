@@ -35,6 +35,9 @@ is named ``value``, only it is reported. An empty mapping means that the claim c
 A sentence or None means that the experiment failed, so the claim is not shown.
 """
 
+BETTER_THAN_CLAIMED = "better than claimed"
+TOO_FEW_SEEDS = "too few seeds"
+
 _TESTS: Mapping[str, Callable[[Any, Any], bool]] = {
     "at_least": operator.ge,
     "at_most": operator.le,
@@ -73,8 +76,15 @@ class ClaimResult:
     seeds: tuple[int, ...] = ()
     reason: str = ""
 
+    @property
+    def outcome(self) -> str:
+        """The verdict for people, which does not call a method that beat a claimed tie "not shown"."""
+        return self.reason if self.reason == BETTER_THAN_CLAIMED else str(self.verdict)
+
     def describe_verdict(self) -> str:
-        return f"{self.verdict}: {self.reason}" if self.reason else str(self.verdict)
+        return (
+            self.outcome if self.reason in ("", self.outcome) else f"{self.verdict}: {self.reason}"
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +100,7 @@ class Claim:
             several quantities. See :func:`meets` for the keys of a bound.
         negligible: For a claim of an effect, the range of values that count as none. See
             :func:`explain_interval`.
+        better: For a claim of a tie, the bound that an interval meets if the paper's method won.
     """
 
     id: str
@@ -99,6 +110,7 @@ class Claim:
     measure: str = ""
     arguments: Settings = field(default_factory=dict)
     negligible: Sequence[float] = ()
+    better: Settings = field(default_factory=dict)
     former_id: str = ""
 
     def judge(self, data: Any, seeds: Sequence[int] = (), is_valid: bool = True) -> ClaimResult:
@@ -122,6 +134,8 @@ class Claim:
             return ""
         if not is_valid or not isinstance(found, Mapping):
             return "no valid measurement"
+        if self.better and meets(found["interval"], self.better):
+            return BETTER_THAN_CLAIMED
         return explain_interval(found["interval"], self.bounds["interval"], self.negligible)
 
     def not_run(self) -> ClaimResult:
@@ -149,13 +163,13 @@ def explain_interval(
     """
     low, high = interval
     if math.isnan(low) or math.isnan(high):
-        return "too few seeds"
+        return TOO_FEW_SEEDS
     nearest = min(max(bound.get("distance_from", low), low), high)
     if not any(meets(value, bound) for value in (low, nearest, high)):
         return "contradicted"
     if negligible and negligible[0] <= low and high <= negligible[1]:
         return "no such effect at this scale"
-    return "too few seeds"
+    return TOO_FEW_SEEDS
 
 
 def meets(quantity: Any, bound: Settings) -> bool:

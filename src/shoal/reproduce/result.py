@@ -6,6 +6,7 @@ import importlib.metadata
 import math
 import os
 import platform
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from importlib import resources
@@ -21,7 +22,7 @@ from shoal.engines.autotuning import read_processor_name
 from shoal.report.html import render_page
 from shoal.report.panels import Chart
 from shoal.report.tables import Table
-from shoal.reproduce.paper import ClaimResult, ClaimVerdict, Paper
+from shoal.reproduce.paper import BETTER_THAN_CLAIMED, ClaimResult, ClaimVerdict, Paper
 
 # Okabe and Ito's colorblind-safe colors, and a neutral gray. Series take them in turn, or by the
 # names "C0" to "C5".
@@ -72,8 +73,16 @@ class ReproductionResult:
 
     @property
     def all_tested_shown(self) -> bool:
-        """Whether every tested claim was shown."""
-        return all(claim.verdict is not ClaimVerdict.NOT_SHOWN for claim in self.claims)
+        """Whether every tested claim was shown, or its result was better than claimed."""
+        return all(claim.outcome != ClaimVerdict.NOT_SHOWN for claim in self.claims)
+
+    def describe_counts(self) -> str:
+        """Count the claims by their outcome."""
+        counts = Counter(claim.outcome for claim in self.claims)
+        outcomes: list[str] = list(ClaimVerdict)
+        if counts[BETTER_THAN_CLAIMED]:
+            outcomes.insert(1, BETTER_THAN_CLAIMED)
+        return ", ".join(f"{counts[outcome]} {outcome}" for outcome in outcomes)
 
     def describe_value(self, claim: ClaimResult) -> str:
         """Format what was measured for a claim, or why it was not run."""
@@ -111,13 +120,11 @@ class ReproductionResult:
             for path, (caption, chart) in self.figures.items()
         ]
         write_json(directory / "result.json", self.to_dict())
-        verdicts = [claim.verdict for claim in self.claims]
-        shown, not_shown, not_run = (verdicts.count(verdict) for verdict in ClaimVerdict)
         page = render_page(
             resources.files("shoal.reproduce") / "page.html.j2",
             name=self.paper.title,
             lead=self.paper.title,
-            rest=f"{shown} claims shown, {not_shown} not shown, {not_run} not run.",
+            rest=f"Claims: {self.describe_counts()}.",
             result=self,
             figures=figures,
             environment=[(key, format_value(value)) for key, value in self.environment.items()],

@@ -121,7 +121,7 @@ def judge_with_new_runs(name, tmp_path, store):
     store(copy_run, sorted(planned))
     options = ReproductionOptions(directory=tmp_path, only=[name], processes=1)
     result = run_paper(PAPER, options, io.StringIO())
-    return {claim.id: claim for claim in result.claims}, result.raw[name].get("new_seeds")
+    return {claim.id: claim for claim in result.claims}, result.raw[name], result.tables
 
 
 @pytest.mark.parametrize("missing", [0, 1])
@@ -133,13 +133,16 @@ def test_new_seeds_count_once_all_have_run_and_only_for_their_methods(tmp_path, 
                 name = first.stem.replace("85000", str(seed))
                 copy_run(first.stem, name, test_error=error + (error == 10) * (seed % 2))
 
-    claims, new = judge_with_new_runs("budgets", tmp_path, store)
+    claims, raw, tables = judge_with_new_runs("budgets", tmp_path, store)
     assert len(claims["budgets-samples"].seeds) == 6
     assert len(claims["budgets-long"].seeds) == (6 if missing else 20)
     if missing:
-        assert new is None
+        assert "new_seeds" not in raw
+        assert "of 6 seeds." in tables[-1].note
         return
-    parts = {k: v["value"]["difference"] for k, v in new["claims"]["budgets-long"].items()}
+    assert "of 20 seeds, or 6 for small-short, or 6 for large-short." in tables[-1].note
+    extension = raw["new_seeds"]["claims"]["budgets-long"]
+    parts = {k: v["value"]["difference"] for k, v in extension.items()}
     assert parts["alone"] == pytest.approx(2.5)
     assert parts["together"] == pytest.approx((6 * parts["earlier"] + 14 * 2.5) / 20)
     assert claims["budgets-long"].reason == "contradicted"
@@ -150,12 +153,29 @@ def test_a_studys_new_seeds_join_the_fresh_ones_of_their_batch(tmp_path):
         for seed in seeds:
             for batch in (8, 32):
                 steps = 32_000 // batch * (1 + seed % 2)
-                copy_run(f"batch-{batch}", f"batch-{batch}-seed-{seed}", steps=steps)
+                copy_run(f"batch-{batch}", f"batch-{batch}-seed-{seed}", steps_of_seeds=[steps])
 
-    claims, new = judge_with_new_runs("batch-size", tmp_path, store)
-    (parts,) = (
-        {k: v["value"]["slope"] for k, v in each.items()} for each in new["claims"].values()
-    )
+    claims, raw, tables = judge_with_new_runs("batch-size", tmp_path, store)
+    (extension,) = raw["new_seeds"]["claims"].values()
+    parts = {k: v["value"]["slope"] for k, v in extension.items()}
     assert parts["alone"] == pytest.approx(-1)
     assert parts["together"] == pytest.approx((10 * parts["earlier"] - 23) / 33)
     assert claims["batch-size-start"].value["slope"] == parts["together"]
+
+    first = RESULTS / "batch-size" / "batch-8.json"
+    earlier = json.loads(first.read_text())["values"]["steps_of_seeds"]
+    median = np.median([*earlier, *[4000] * 12, *[8000] * 11])
+    assert list(tables[-1].values[0][-2:]) == ["33 of 33", median]
+    assert f"nesterov,8,{median:.0f}," in (tmp_path / "batch-size" / "steps.csv").read_text()
+
+
+def test_a_new_seed_that_diverged_and_was_redrawn_has_missed_the_goal(tmp_path):
+    def store(copy_run, seeds):
+        for seed in seeds:
+            for batch in (8, 32):
+                steps = [None if (seed, batch) == (seeds[0], 8) else 32_000 // batch]
+                name = f"batch-{batch}-seed-{seed}"
+                copy_run(f"batch-{batch}", name, steps=32_000 // batch, steps_of_seeds=steps)
+
+    claims, _, _ = judge_with_new_runs("batch-size", tmp_path, store)
+    assert claims["batch-size-start"].value["censored"] == 1

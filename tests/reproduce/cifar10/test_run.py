@@ -230,8 +230,6 @@ def test_the_manual_follows_from_the_stored_runs():
     assert all(len(line) <= 80 for table in result.tables for line in table.lines(80))
     for path, text in script["render_pages"](result).items():
         assert path.read_text("utf-8") == text, "Run python docs/verdicts.py."
-    readme = script["README"].read_text("utf-8")
-    assert script["update_readme"](readme, result) == readme, "Run python docs/verdicts.py."
 
 
 def test_every_stored_run_comes_from_the_command():

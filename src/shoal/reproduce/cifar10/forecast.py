@@ -14,11 +14,10 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import stats
 
-from shoal.reproduce.paper import Claim, ClaimResult, explain_interval, meets
+from shoal.reproduce.paper import TOO_FEW_SEEDS, Claim, ClaimResult, explain_interval, meets
 
 CHANCE = 0.8
 MOST_SEEDS = 512
-OPEN = "too few seeds"
 _DRAWS = 1024
 
 
@@ -72,12 +71,15 @@ def estimate_chance(claim: Claim, spread: Spread, added: int) -> float:
     intervals = np.column_stack([means - halves, means + halves])
     if spread.is_ratio:
         intervals = np.exp(intervals)
-    return sum(_is_decided(claim, interval) for interval in intervals.tolist()) / _DRAWS
+    return sum(is_decided(claim, interval) for interval in intervals.tolist()) / _DRAWS
 
 
-def _is_decided(claim: Claim, interval: list[float]) -> bool:
+def is_decided(claim: Claim, interval: list[float]) -> bool:
+    """Return whether an interval shows a claim, contradicts it or is negligible."""
     bound = claim.bounds["interval"]
-    return meets(interval, bound) or explain_interval(interval, bound, claim.negligible) != OPEN
+    if meets(interval, bound):
+        return True
+    return explain_interval(interval, bound, claim.negligible) != TOO_FEW_SEEDS
 
 
 def count_needed_seeds(claim: Claim, spread: Spread) -> int | None:

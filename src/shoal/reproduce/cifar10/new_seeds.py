@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.paper import Claim, ClaimResult
 from shoal.reproduce.runs import Runs
+from shoal.study.confirmation import median_with_misses
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,9 +43,13 @@ def extend_paired(
         alone = claim.judge(_NewRuns(new), seeds, is_valid)
     except _NoNewRuns:
         return None
-    joined = {method: [*runs[method], *own] for method, own in new.items()}
-    together = claim.judge(joined, [*earlier.seeds, *seeds], is_valid)
+    together = claim.judge(pool_paired(runs, new), [*earlier.seeds, *seeds], is_valid)
     return Extension(earlier=earlier, alone=alone, together=together)
+
+
+def pool_paired(runs: Runs, new: Runs) -> Runs:
+    """Append the new runs of each method that has them."""
+    return {method: [*own, *new.get(method, ())] for method, own in runs.items()}
 
 
 def extend_study(
@@ -54,17 +59,20 @@ def extend_study(
     (searches,) = runs.values()
     if any(str(searches[index]["global_batch"]) not in new for index in claim.arguments["pair"]):
         return None
-
-    def judge(*, has_earlier: bool) -> ClaimResult:
-        changed = [_add_steps(search, new, has_earlier=has_earlier) for search in searches]
-        return claim.judge(dict.fromkeys(runs, changed), (), is_valid)
-
-    return Extension(
-        earlier=earlier, alone=judge(has_earlier=False), together=judge(has_earlier=True)
-    )
+    emptied = [{**search, "steps_of_seeds": []} for search in searches]
+    alone = claim.judge(pool_study(dict.fromkeys(runs, emptied), new), (), is_valid)
+    together = claim.judge(pool_study(runs, new), (), is_valid)
+    return Extension(earlier=earlier, alone=alone, together=together)
 
 
-def _add_steps(search: JobResult, new: Runs, *, has_earlier: bool) -> Mapping[str, object]:
-    earlier = search["steps_of_seeds"] if has_earlier else []
-    added = [run["steps"] for run in new.get(str(search["global_batch"]), ())]
-    return {**search, "steps_of_seeds": [*earlier, *added]}
+def pool_study(runs: Runs, new: Runs) -> Runs:
+    """Add the new seeds to the fresh ones of the search with their batch size."""
+    return {curve: [_add_steps(search, new) for search in own] for curve, own in runs.items()}
+
+
+def _add_steps(search: JobResult, new: Runs) -> JobResult:
+    added = new.get(str(search["global_batch"]))
+    if not added:
+        return search
+    steps = [steps for run in (search, *added) for steps in run["steps_of_seeds"]]
+    return {**search, "steps_of_seeds": steps, "steps_confirmed": median_with_misses(steps)}

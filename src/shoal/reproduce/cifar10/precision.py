@@ -30,7 +30,10 @@ def choose_precision(table: Settings, paired: Iterable[JobResult]) -> str:
 
 
 def describe_precisions(table: Settings, runs: Runs) -> str:
-    """Count the seeds of each precision, and name the methods where those of a seed differ."""
+    """Count the seeds of each precision, and name the methods where those of a seed differ.
+
+    ``runs`` has a study's searches under one name, or else each method's runs on the same seeds.
+    """
     counts: Counter[str] = Counter()
     for paired in zip(*runs.values(), strict=True):
         methods: dict[str, list[str]] = {}
@@ -40,5 +43,5 @@ def describe_precisions(table: Settings, runs: Runs) -> str:
         counts[" but ".join(parts if len(methods) > 1 else methods)] += 1
     if len(counts) == 1:
         return next(iter(counts))
-    unit = "searches" if table["kind"] == "study" else "seeds"
+    unit = "searches" if table["kind"] == "study" and len(runs) == 1 else "seeds"
     return "; ".join(f"{text} in {n} of {counts.total()} {unit}" for text, n in counts.items())

@@ -24,7 +24,13 @@ from shoal.reproduce.cifar10.criteria import (
     list_fresh_steps,
     steps_to_error,
 )
-from shoal.reproduce.cifar10.new_seeds import Extension, extend_paired, extend_study
+from shoal.reproduce.cifar10.new_seeds import (
+    Extension,
+    extend_paired,
+    extend_study,
+    pool_paired,
+    pool_study,
+)
 from shoal.reproduce.cifar10.plan import list_planned_runs, load_plan
 from shoal.reproduce.cifar10.precision import allows_bf16, choose_precision, describe_precisions
 from shoal.reproduce.context import ExperimentContext, ProgressMeter
@@ -296,8 +302,6 @@ def run_experiment(context: ExperimentContext) -> None:
     context.remaining = remaining
     hours = sum(run["cpu_seconds"] for run in pool.finished.values()) / 3600
     context.raw[name] = {"cpu_hours": hours}
-    if table["kind"] == "study" and pool.finished:
-        _write_steps(directory / name / "steps.csv", list(pool.finished.values()))
     status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
     for method, owner in table.get("shared", {}).items():
         status += f" Its {method} runs are those of --only {owner}."
@@ -305,16 +309,19 @@ def run_experiment(context: ExperimentContext) -> None:
         context.raw[name]["precision"] = describe_precisions(table, runs)
         context.judge(runs, seeds=seeds, is_valid=not at_edge)
         if new_runs:
-            _judge_new_seeds(context, runs, new_runs, new_seeds, is_valid=not at_edge)
+            runs = _add_new_seeds(context, runs, new_runs, new_seeds, is_valid=not at_edge)
         if seeds != all_seeds:
             context.caveat("fewer_seeds", name=name, used=len(seeds), planned=len(all_seeds))
         for method in at_edge:
             context.caveat("untuned", name=name, method=method)
-        tabulate(context, runs, hours, len(seeds))
+        tabulate(context, runs)
         if table["kind"] in context.paper.figures:
             plot(context, runs)
     elif may_be_incomplete:
         context.explain_not_run(f"{status} Pass --data to continue.")
+    if table["kind"] == "study" and pool.finished:
+        searches = runs["nesterov"] if runs else list(pool.finished.values())
+        _write_steps(directory / name / "steps.csv", searches)
     if not may_be_incomplete and (runs is None or seeds != all_seeds):
         context.unfinished = f"{name}: {status}"
 
@@ -324,10 +331,13 @@ def _list_new_seeds(context: ExperimentContext) -> list[int]:
     return sorted({seed for entry in planned for seed in entry.seeds})
 
 
-def _judge_new_seeds(
+def _add_new_seeds(
     context: ExperimentContext, runs: Runs, new: Runs, seeds: Sequence[int], *, is_valid: bool
-) -> None:
-    """Replace the verdicts of the claims whose methods have all their new seeds, and report each part."""
+) -> Runs:
+    """Replace the verdicts of the claims whose methods have all their new seeds, and report each part.
+
+    Return the runs for the experiment's table and figure, which have the new ones if a claim does.
+    """
     table, judged = context.settings, context.result.judged
     extensions: dict[str, Extension] = {}
     for id in context.experiment.claims:
@@ -340,19 +350,19 @@ def _judge_new_seeds(
             extensions[id] = extension
             judged[id] = extension.together
     if not extensions:
-        return
-    hours = sum(run["cpu_seconds"] for own in new.values() for run in own) / 3600
-    precision = describe_precisions({**table, "kind": "paired"}, new)
+        return runs
+    trained = (own for method, own in new.items() if method not in table.get("shared", {}))
     context.raw[context.experiment.name]["new_seeds"] = {
-        "cpu_hours": hours,
-        "precision": precision,
+        "cpu_hours": sum(run["cpu_seconds"] for own in trained for run in own) / 3600,
+        "precision": describe_precisions(table, new),
         "claims": {id: asdict(extension) for id, extension in extensions.items()},
     }
     rows = [
         (id, *(format_value(part.value) for part in (each.earlier, each.alone, each.together)))
         for id, each in extensions.items()
     ]
-    context.table("new_seeds", rows, hours=hours, count=len(seeds), precision=precision)
+    context.table("new_seeds", rows, count=len(seeds))
+    return pool_study(runs, new) if table["kind"] == "study" else pool_paired(runs, new)
 
 
 def select_recorded(table: Settings) -> Settings:
@@ -381,7 +391,7 @@ def _write_steps(path: Path, searches: Sequence[JobResult]) -> None:
         writer.writerows({**s, "steps": round(n)} for s in searches if (n := s["steps_confirmed"]))
 
 
-def tabulate(context: ExperimentContext, runs: Runs, hours: float, seed_count: int) -> None:
+def tabulate(context: ExperimentContext, runs: Runs) -> None:
     """Summarize an experiment in the table of its kind. Errors are in percent."""
     kind = context.settings["kind"]
     links = list(context.settings.get("links", ()))
@@ -407,9 +417,23 @@ def tabulate(context: ExperimentContext, runs: Runs, hours: float, seed_count: i
     else:
         keys = [title.replace(" ", "_") for title in context.paper.tables[kind]["columns"][1:]]
         rows = [(method, *(_summarize(own, key) for key in keys)) for method, own in runs.items()]
-    over = f" Mean (standard error) of {seed_count} seeds." if seed_count > 1 else ""
-    over += f" Precision: {describe_precisions(context.settings, runs)}."
+    raw = context.raw[context.experiment.name]
+    hours, over = raw["cpu_hours"], f" Precision: {raw['precision']}."
+    if new := raw.get("new_seeds"):
+        hours += new["cpu_hours"]
+        over += f" New seeds: {new['precision']}."
+    if "seeds" in context.settings:
+        raw["seeds"] = {method: len(own) for method, own in runs.items()}
+        over = _describe_seeds(raw["seeds"]) + over
     context.table(kind, rows, [f"s at {link}" for link in links], hours=hours, over=over)
+
+
+def _describe_seeds(counts: Mapping[str, int]) -> str:
+    most = max(counts.values())
+    if most == 1:
+        return ""
+    fewer = "".join(f", or {n} for {method}" for method, n in counts.items() if n < most)
+    return f" Mean (standard error) of {most} seeds{fewer}."
 
 
 def _summarize(runs: Sequence[JobResult], key: str) -> Any:
