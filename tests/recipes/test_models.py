@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from shoal.recipes.libraries import require
-from shoal.recipes.models import MODELS
+from shoal.recipes.models import MODELS, ResidualBlock
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 
@@ -42,6 +42,21 @@ def test_language_models_see_only_earlier_tokens(name, training):
         first, second = model(torch.tensor([[1, 2, 3, 4], [1, 2, 9, 4]]))
     torch.testing.assert_close(first[:2], second[:2])
     assert not torch.allclose(first[3], second[3])
+
+
+@pytest.mark.parametrize("in_bf16", [False, True])
+@pytest.mark.parametrize("side", [8, 14, 32])
+def test_a_shortcut_takes_every_second_pixel_and_pads_the_channels(side, in_bf16):
+    block = ResidualBlock(4, 8, norm=True)
+    x = torch.randn(2, 4, side, side).to(memory_format=torch.channels_last).requires_grad_()
+    with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):
+        shortcut = torch.nn.functional.pad(x[..., ::2, ::2], (0, 0, 0, 0, 0, 4))
+        expected = (shortcut + block.second(block.first(x).relu())).relu()
+        found = block(x)
+    assert torch.equal(found, expected)
+    gradients = [torch.autograd.grad(each.square().sum(), x)[0] for each in (found, expected)]
+    assert torch.equal(*gradients)
+    assert gradients[0].is_contiguous(memory_format=torch.channels_last)
 
 
 def test_a_suppressed_box_suppresses_no_other():

@@ -75,9 +75,9 @@ class ResidualBlock(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         residual = self.second(self.first(x).relu())
         if self.added:
-            x = nn.functional.pad(
-                x[..., :: self.stride, :: self.stride], (0, 0, 0, 0, 0, self.added)
-            )
+            # A strided slice has the same values, but its gradient loses the channels-last layout.
+            x = nn.functional.avg_pool2d(x, kernel_size=1, stride=self.stride)
+            x = nn.functional.pad(x, (0, 0, 0, 0, 0, self.added))
         return (x + residual).relu()
 
 
