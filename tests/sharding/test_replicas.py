@@ -69,6 +69,16 @@ def test_a_worker_that_lags_is_the_spare():
     assert rank(behind, request(1, 1), request(2, 0)) == ["w2", "w1"]
 
 
+def test_a_spare_that_has_missed_an_epoch_s_end_completes_no_replica():
+    members = [request(n, n, position=Position(9, "b", epoch=1)) for n in (0, 1)]
+    joiner = request(5, 1, position=Position(-1, ""), last="")
+    assert rank(*members, request(2, 0, last=""), joiner) == ["w0", "w1"]
+
+    lagging = [request(n, 1, position=Position(8, "c", epoch=1), last="") for n in (3, 7)]
+    assert replicas.find_surplus(quorum(*members, request(2, 0), lagging[0])) is None
+    assert replicas.find_surplus(quorum(*members, request(2, 0), *lagging)) == "w7"
+
+
 def test_a_shard_without_a_current_holder_is_lost():
     peers = quorum(request(0, 0), request(1, 1, position=Position(4, "z")))
     assert replicas.find_lost_shard(peers) == 1

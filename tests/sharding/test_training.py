@@ -126,6 +126,19 @@ def test_one_replica_trains_on_while_the_lost_worker_s_partner_is_a_spare(run):
 
 
 @pytest.mark.release_check
+def test_a_replica_is_replaced_although_an_epoch_is_shorter_than_a_worker_s_start(run):
+    """The spare has missed an epoch's end when the replacement comes, so it starts again too."""
+    variables = {"FAULTS": "1:1:backward", "EPOCHS": 100, "PAUSE": 0.2, "POLICY": "split:99"}
+    run.start("--replica-size 2 --workers 2:4", **variables)
+    run.until(lambda last: last["step"] > 2 and last["workers"] == 4)
+    run.hurry().wait().check(100)
+
+    assert run.exits == {"killed": 1, "no-replica": 1, "finished": 4}
+    assert [row["names"] for row in run.events("kill")] == [["w1"]]
+    assert "Rendezvous failed" not in run.output
+
+
+@pytest.mark.release_check
 def test_a_run_grows_from_one_replica_and_ends_with_a_spare(run):
     run.start("--replica-size 2 --workers 2", EPOCHS=5, PAUSE=0.7, MODE="explicit,scaling")
     run.until(lambda last: True)
