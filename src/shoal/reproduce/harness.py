@@ -69,7 +69,7 @@ def _run_experiment(context: ExperimentContext, experiment: Experiment) -> str:
     with contextlib.closing(context.progress):
         resolve(experiment.run)(context)
     new = [claim for id, claim in context.result.judged.items() if claim is not earlier.get(id)]
-    return ", ".join(f"{claim.id} {claim.verdict}" for claim in new) or experiment.name
+    return ", ".join(f"{claim.id} {claim.outcome}" for claim in new) or experiment.name
 
 
 def _explain_skip(experiment: Experiment, options: ReproductionOptions) -> str | None:
