@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -263,6 +264,42 @@ def test_batches_that_cannot_be_pinned_arrive() -> None:
     for processes in (0, 1):
         batch = read_batch(list(DATA), collate=expand_first, num_workers=processes, **options)
         assert torch.equal(batch.cpu(), DATA[0].expand(4, 4))
+
+
+class Cycle:
+    """Garbage that only the collector frees. Freeing its event aborts a fork."""
+
+    freed_in = None
+
+    def __init__(self):
+        Cycle.freed_in = None
+        self.itself = self
+        self.event = torch.cuda.Event()
+        self.event.record()
+
+    def __del__(self):
+        Cycle.freed_in = os.getpid()
+
+
+def collect_garbage(_rows):
+    gc.collect()
+    return torch.tensor([gc.isenabled(), Cycle.freed_in == os.getpid()])
+
+
+@pytest.mark.parametrize("is_the_fleets", [True, False], ids=["training", "validation"])
+def test_a_loader_process_does_not_free_inherited_garbage(is_the_fleets) -> None:
+    loader = DataLoader(list(DATA), 4, num_workers=1, collate_fn=collect_garbage)
+    with create_fleet(nn.Linear(4, 1)) as fleet:
+        kept = [Cycle()]
+        gc.collect()  # It is now in the oldest generation, so only a full collection frees it.
+        kept.clear()
+        for batch in fleet.steps(loader, max_steps=1) if is_the_fleets else loader:
+            assert batch.tolist() == [True, False]
+            if is_the_fleets:
+                fleet.skip()
+    assert gc.isenabled()
+    gc.collect()
+    assert Cycle.freed_in == os.getpid()
 
 
 # Registered tensors
