@@ -45,7 +45,8 @@ def port_loop(first_epoch):
 class Training:
     """``command`` follows ``shoal run``, and ``control`` the script's name under torchrun on two GPUs.
 
-    ``edits`` port the script. ``variant`` has those that the control gets too.
+    ``edits`` port the script. ``variant`` has those that the control gets too, and ``control_edits`` those
+    for the control alone.
     """
 
     script: str
@@ -53,6 +54,7 @@ class Training:
     edits: tuple[tuple[str, str], ...] = ()
     variant: tuple[tuple[str, str], ...] = ()
     control: str = ""
+    control_edits: tuple[tuple[str, str], ...] = ()
     workers: int = 2
     fewer_workers: int = 1
     # Those that a kill of one may end. A spare shard starts again when the others end an epoch.
@@ -78,6 +80,8 @@ def keep_tally(weights):
     )
 
 
+# FSDP prefetches a frozen first block for the backward pass, and never waits for it. That is a race.
+AWAIT_PREFETCH = (".backward()\n", ".backward()\n        torch.cuda.synchronize()\n")
 REGISTER_TALLY = ("optimizer)\nfor epoch", 'optimizer)\nfleet.register("tally", tally)\nfor epoch')
 LIGHTNING_TALLY = (
     (
@@ -183,6 +187,7 @@ TRAININGS = {
         (*port_loop("0"), REGISTER_TALLY),
         variant=(*use_model("make_large_classifier(shards=2)"), *keep_tally("weights")),
         control="--batch 12",
+        control_edits=(AWAIT_PREFETCH,),
         workers=4,
         fewer_workers=2,
         lost_workers=2,
@@ -248,6 +253,15 @@ def list_warnings(job):
     return [line for line in lines if WARNING.search(line) and not LOST_DURING_JOIN.search(line)]
 
 
+def test_a_prefetch_that_the_backward_pass_does_not_use_is_no_race(tmp_path, run_control):
+    variant = use_model("make_fine_tuned_classifier()")
+    job = Job(tmp_path, "fsdp2", (*variant, *port_loop("0")))
+    with job.launch(2, ["--replica-size", "2", "train.py", "--batch", "12"]):
+        pass
+    expected = run_control("fsdp2", (*variant, AWAIT_PREFETCH), "--batch 12")
+    torch.testing.assert_close(job.read_weights(), expected)
+
+
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=[pytest.mark.cuda_core] * (name in CORE)) for name in TRAININGS],
@@ -257,7 +271,8 @@ def test_a_disturbed_run_ends_with_the_weights_of_torchrun(tmp_path, run_control
     edits = (*training.variant, *training.edits)
     job = Job(tmp_path, training.script, edits, **training.variables)
     disturb(job, training.command, training.workers, training.fewer_workers, training.lost_workers)
-    expected = run_control(training.script, training.variant, training.control)
+    control_edits = (*training.variant, *training.control_edits)
+    expected = run_control(training.script, control_edits, training.control)
     torch.testing.assert_close(job.read_weights(), expected, atol=training.tolerance, rtol=0)
     if training.repeats_body:
         assert {"the script writes" in warning for warning in list_warnings(job)} == {True}

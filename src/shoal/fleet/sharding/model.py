@@ -104,6 +104,7 @@ class ShardedModel:
         self.is_updating = False
         self.requires_gradient_sync = True
         self._is_alone = False
+        self._gather_streams: set[torch.cuda.Stream] = set()
         self._first_factors: tuple[int, list[float]] | None = None
         self.usage = ShardedUsage()
         self._undo: list[Undo] = self.usage.watch(self._groups)
@@ -192,6 +193,18 @@ class ShardedModel:
             self.usage.scales = {}
             for undo in restore:
                 undo()
+            self._wait_for_gathers()
+
+    def _wait_for_gathers(self) -> None:
+        """Order the current stream after all gathers. The host does not wait.
+
+        FSDP prefetches a layer that the backward pass may not reach, such as a frozen first one, and then
+        frees the output. Its own wait for that gather does nothing, because it gives a ``torch.cuda.Event``
+        to a ``torch.Stream``. The next gather would reuse the memory while this one still writes it.
+        """
+        while self._gather_streams:
+            stream = self._gather_streams.pop()
+            torch.cuda.current_stream(stream.device).wait_stream(stream)
 
     def _check_factors(self, workers: int) -> None:
         every = (group.gradient_divide_factor for group in self._groups)
@@ -273,6 +286,8 @@ class ShardedModel:
 
     def all_gather(self, output: Tensor, tensor: Tensor) -> None:
         """Gather contiguous tensors. After a failure, this worker's stands in for the others."""
+        if output.is_cuda:
+            self._gather_streams.add(torch.cuda.current_stream(output.device))
         if self._is_alone and output.is_floating_point():
             output.fill_(torch.nan)
         elif not self._run(lambda: self.collectives.all_gather(output, tensor)):
