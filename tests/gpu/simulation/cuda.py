@@ -23,6 +23,7 @@ class Stream:
     """A stream whose kernels run at their launch, which blocks for the collectives that it waits for."""
 
     def __init__(self, *_: Any, priority: int = 0) -> None:
+        self.device = torch.device("cuda", _current.index)
         self.has_collectives = False
         self.followed: list[Any] = []
 
