@@ -22,6 +22,7 @@ pytestmark = ON_CUDA
 # shoal's own warnings, Python's with a line of shoal's or of the script, and those of torch's C++ code.
 WARNING = re.compile(r"shoal (warning|error)|(src/shoal/\S+|\btrain)\.py:\d+: |\[[WE]\d+ \d")
 LOST_DURING_JOIN = re.compile(r"Rendezvous failed: w\d+ is gone")
+LOST_SHARD = re.compile(r"The checkpoint at step (\d+) was not written: only 1 of 2 shards")
 HELD_BATCH = f"--global-batch {task.GLOBAL_BATCH}"
 SPLIT_BATCH = f"--batch-policy split:{task.GLOBAL_BATCH}"
 
@@ -247,10 +248,18 @@ def disturb(job, command, workers, fewer_workers, lost_workers=1):
         job.hold(NEVER)
 
 
+def is_about_a_kill(job, line):
+    """A killed worker may have been joining, or writing its shard of a periodic checkpoint."""
+    if lost := LOST_SHARD.search(line):
+        kills = re.findall(r"w\d+ failed at step (\d+)", job.output)
+        return any(int(lost[1]) <= int(step) for step in kills)
+    return bool(LOST_DURING_JOIN.search(line))
+
+
 def list_warnings(job):
     logs = [job.output, *(path.read_text() for path in job.run_dir.glob("logs/*.log"))]
     lines = [line for log in logs for line in log.splitlines()]
-    return [line for line in lines if WARNING.search(line) and not LOST_DURING_JOIN.search(line)]
+    return [line for line in lines if WARNING.search(line) and not is_about_a_kill(job, line)]
 
 
 def test_a_prefetch_that_the_backward_pass_does_not_use_is_no_race(tmp_path, run_control):
