@@ -1,8 +1,6 @@
 # Every target installs what it needs into .venv.
-# The system's Python 3.11 comes first. It is the oldest that shoal supports, and unlike pyenv's
-# default build it has profile-guided optimization, which shortens the tests.
-SYSTEM_PYTHON := /usr/bin/python3.11
-PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM_PYTHON) || echo python3)
+# .python-version names 3.14, because the tests need Ray, which has no build for 3.15.
+PYTHON ?= python$(shell cat .python-version)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -19,10 +17,10 @@ unexport PYTHONDONTWRITEBYTECODE
 
 install: $(STAMP)
 
-# pip installs torch, because its configuration may offer a CPU build. uv is much faster for the rest.
-$(STAMP): pyproject.toml constraints.txt
+# uv links the files of all environments to one cache, so they share torch's several GB.
+$(STAMP): pyproject.toml constraints.txt .python-version
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --no-compile --no-deps --constraint constraints.txt torch uv
+	$(BIN)/python -m pip install --quiet --constraint constraints.txt uv
 	$(INSTALL) --python $(VENV) --editable '.[report,examples,study,dev]'
 	touch $@
 
