@@ -36,7 +36,7 @@ class PhaseTimer:
         self.trial_steps = 0
 
     @contextmanager
-    def measure(self, phase: str) -> Generator[None, None, None]:
+    def measure(self, phase: str) -> Generator[None]:
         began = time.process_time()
         yield
         self.spent[phase] += time.process_time() - began

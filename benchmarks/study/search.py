@@ -160,7 +160,7 @@ class SearchCost:
     steps_to_result: int | None
 
 
-def _rows(name: str, case: SearchCase) -> Generator[Row, None, None]:
+def _rows(name: str, case: SearchCase) -> Generator[Row]:
     costs: dict[str, list[SearchCost]] = {}
     for pair in range(case.pairs):
         sides = ["ours", case.peer]

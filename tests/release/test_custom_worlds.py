@@ -113,7 +113,7 @@ def test_a_property_is_not_evaluated_before_it_is_needed():
 def test_a_world_with_defaults_keeps_its_row_exchange():
     given = SimpleNamespace(connect_rows=lambda: None, exchange_rows=lambda row, wait: [row])
     world = complete_world(given)
-    # From Python 3.12, isinstance() looks the members up in this way.
+    # isinstance() looks the members up in this way.
     assert inspect.getattr_static(world, "exchange_rows") is given.exchange_rows
     assert isinstance(world, RowExchange)
     assert not isinstance(complete_world(SimpleNamespace()), RowExchange)

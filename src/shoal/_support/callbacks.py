@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import ParamSpec
-
-P = ParamSpec("P")
 
 
-class Callbacks(list[Callable[P, object]]):
+class Callbacks[**P](list[Callable[P, object]]):
     """The functions to call at one kind of event, in order."""
 
     def call(self, *args: P.args, **kwargs: P.kwargs) -> None:

@@ -8,12 +8,9 @@ import reprlib
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from importlib.resources.abc import Traversable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from shoal.errors import UsageError
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 MAX_DEPTH = 32
 _TYPE_NAMES: Mapping[type, str] = {
@@ -97,13 +94,13 @@ class ConfigTable:
                 hint = suggest((synonyms or {}).get(key, key), known)
                 raise UsageError(f"Unknown key {self.path_of(key)!r}. {hint}")
 
-    def require(self, key: str, kind: type[T]) -> T:
+    def require[T](self, key: str, kind: type[T]) -> T:
         """Return a required value."""
         if key not in self.values:
             raise UsageError(f"Missing required key {self.path_of(key)!r}.")
         return check_type(self.values[key], kind, self.path_of(key))
 
-    def get(self, key: str, kind: type[T], default: D = None) -> T | D:
+    def get[D, T](self, key: str, kind: type[T], default: D = None) -> T | D:
         """Return an optional value."""
         return self.require(key, kind) if key in self.values else default
 
@@ -111,7 +108,7 @@ class ConfigTable:
         """Return those of the given keys that are present, for use as keyword arguments."""
         return {key: self.require(key, kind) for key, kind in kinds.items() if key in self.values}
 
-    def list_of(self, key: str, kind: type[T]) -> list[T]:
+    def list_of[T](self, key: str, kind: type[T]) -> list[T]:
         """Return a required list whose items have one type."""
         items = enumerate(self.require(key, list))
         return [check_type(item, kind, f"{self.path_of(key)}[{i}]") for i, item in items]
@@ -127,7 +124,7 @@ class ConfigTable:
         return [ConfigTable(item, f"{self.path_of(key)}[{i}]") for i, item in items]
 
 
-def check_type(value: object, kind: type[T], name: str) -> T:
+def check_type[T](value: object, kind: type[T], name: str) -> T:
     """Return ``value`` if it is of type int, float, str, bool, list or dict, as given by ``kind``."""
     accepted = (int, float) if kind is float else Mapping if kind is dict else kind
     if not isinstance(value, accepted) or (isinstance(value, bool) and kind in (int, float)):

@@ -6,22 +6,18 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TypeVar
 
 from shoal._support.worker_thread import WorkerThread
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
-
-def map_in_threads(function: Callable[[_T], _R], items: Iterable[_T], threads: int) -> list[_R]:
+def map_in_threads[T, R](function: Callable[[T], R], items: Iterable[T], threads: int) -> list[R]:
     """Return the results in order. After an error, let the running calls end and raise it.
 
     The caller is one of the ``threads``. Unlike a ``ThreadPoolExecutor``, this works in an ``atexit``
     handler, and an interrupt does not wait for calls that may take minutes.
     """
     waiting = deque(enumerate(items))
-    results: dict[int, _R] = {}
+    results: dict[int, R] = {}
     errors: dict[int, Exception] = {}
 
     def work() -> None:

@@ -398,7 +398,7 @@ def list_assigned_names(kind: type) -> frozenset[str]:
         if is_own and dis.opmap["STORE_ATTR"] in code.co_code[::2]:
             instructions = (i for i in dis.get_instructions(code) if i.opname != "EXTENDED_ARG")
             for load, store in itertools.pairwise(instructions):
-                # From Python 3.13 on, one instruction can load two variables.
+                # One instruction can load two variables.
                 loaded = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
                 if store.opname == "STORE_ATTR" and loaded == ("self",):
                     names.add(store.argval)

@@ -342,7 +342,7 @@ def loader_process_options(
 def start_loader(loader: Iterable[Any]) -> Iterator[Any]:
     """Start a DataLoader's processes and return its iterator."""
     with ignoring_warnings(".*multi-threaded.*fork"):
-        # Python 3.12+ warns about forking with threads. The loader needs none of them and exits
+        # Python warns about forking with threads. The loader needs none of them and exits
         # without interpreter cleanup.
         return iter(loader)
 

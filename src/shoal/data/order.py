@@ -28,13 +28,13 @@ import operator
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TypeAlias, overload
+from typing import overload
 
 import numpy as np
 import numpy.typing as npt
 
-Indices: TypeAlias = npt.NDArray[np.int64]
-_Words: TypeAlias = npt.NDArray[np.uint64]
+type Indices = npt.NDArray[np.int64]
+type _Words = npt.NDArray[np.uint64]
 
 MAX_SAMPLES = 2**40
 _TABLE_SAMPLES = 1024

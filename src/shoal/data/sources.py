@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias, cast
+from typing import Any, Protocol, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -33,8 +33,8 @@ from shoal.data.order import Indices
 from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
 
-Collate: TypeAlias = Callable[[list[object]], object]
-_Column: TypeAlias = Tensor | npt.NDArray[np.generic]
+type Collate = Callable[[list[object]], object]
+type _Column = Tensor | npt.NDArray[np.generic]
 
 # A list of at most this many long tensors is more likely columns than samples.
 _FEW = 4

@@ -34,7 +34,7 @@ class _WorldWithDefaults:
 
     def __init__(self, world: object) -> None:
         self.given_world = world
-        if isinstance(world, RowExchange):  # From Python 3.12, that test ignores ``__getattr__``.
+        if isinstance(world, RowExchange):  # That test ignores ``__getattr__``.
             self.connect_rows = world.connect_rows
             self.exchange_rows = world.exchange_rows
 

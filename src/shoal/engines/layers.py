@@ -11,7 +11,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor, fx, nn
@@ -23,7 +23,7 @@ from shoal.engines.stacked import StackedStep
 from shoal.engines.task import BatchTask
 from shoal.workloads.workload import cross_entropy
 
-Pair: TypeAlias = tuple[int, int]
+type Pair = tuple[int, int]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +63,7 @@ class TracedFlatten:
     """Flattens all dimensions except the batch."""
 
 
-TracedLayer: TypeAlias = TracedLinear | TracedConv | TracedMaxPool | TracedFlatten
+type TracedLayer = TracedLinear | TracedConv | TracedMaxPool | TracedFlatten
 
 _RELU_CALLS: tuple[object, ...] = (torch.relu, functional.relu, "relu", "relu_")
 _POOL_CALLS: tuple[object, ...] = (functional.max_pool2d, torch.max_pool2d)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from shoal._support.fs import write_json
 from shoal._support.limits import available_cpus
@@ -75,10 +75,7 @@ class WorkerProcess(Protocol):
     def kill(self) -> None: ...
 
 
-ProcessT = TypeVar("ProcessT", bound=WorkerProcess)
-
-
-class WorkerGroup(Protocol[ProcessT]):
+class WorkerGroup[ProcessT: WorkerProcess](Protocol):
     """The workers that a launcher starts itself. The defaults are those of a single machine."""
 
     spans_nodes: bool = False

@@ -19,7 +19,7 @@ from contextlib import contextmanager, redirect_stdout
 from functools import partial
 from itertools import accumulate, islice
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -29,7 +29,7 @@ from torch import Tensor
 from shoal.errors import UsageError
 from shoal.recipes.libraries import require
 
-Splits: TypeAlias = tuple[int, dict[str, Any]]
+type Splits = tuple[int, dict[str, Any]]
 """The number of classes or tokens, and the data of each split."""
 
 _ARCHIVE_SUFFIXES = (".tar", ".tar.gz", ".tgz", ".zip")
@@ -133,7 +133,7 @@ def name_splits(train: Any, held: Any, test: Any, holdout: int) -> dict[str, Any
     return {"train": train, "val": held, "test": test} if holdout else {"train": train, "val": test}
 
 
-Records: TypeAlias = npt.NDArray[np.uint8]
+type Records = npt.NDArray[np.uint8]
 """One row per image, as in the binary version: the label, then 3 x 32 x 32 pixels."""
 
 MEAN = (0.4914, 0.4822, 0.4465)

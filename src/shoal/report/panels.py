@@ -11,7 +11,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from shoal._support.names import safe_id
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-KeyT = TypeVar("KeyT")
 
 INK = "#2f3e56"
 FAINT = "#a9b4c4"
@@ -64,9 +63,9 @@ class CurveStyle:
     marker: str
 
 
-def assign_styles(curves: Iterable[KeyT]) -> dict[KeyT, CurveStyle]:
+def assign_styles[KeyT](curves: Iterable[KeyT]) -> dict[KeyT, CurveStyle]:
     """Assign a style to each curve. Styles repeat after six curves."""
-    styles = itertools.cycle(map(CurveStyle, COLORS, MARKERS))
+    styles = itertools.cycle(map(CurveStyle, COLORS, MARKERS, strict=False))
     return {curve: next(styles) for curve in curves}
 
 

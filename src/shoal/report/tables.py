@@ -10,19 +10,17 @@ import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
 from operator import attrgetter, itemgetter
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from shoal._support.console import escape_controls
 from shoal._support.names import format_csv
-
-ItemT = TypeVar("ItemT")
 
 MISSING = "–"
 _GAP = "  "
 
 
 @dataclass(frozen=True)
-class Column(Generic[ItemT]):
+class Column[ItemT]:
     """How one value is read from an item and shown.
 
     Attributes:
@@ -47,7 +45,7 @@ class Column(Generic[ItemT]):
 
 
 @dataclass(frozen=True)
-class Table(Generic[ItemT]):
+class Table[ItemT]:
     """One row per item. All columns but the first are right-aligned. ``id`` is the HTML anchor.
 
     The first column and those whose titles are in ``keys`` identify a row.

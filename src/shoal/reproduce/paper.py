@@ -20,14 +20,14 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from importlib import resources
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from shoal._support.config import read_toml
 
-Settings: TypeAlias = Mapping[str, Any]
+type Settings = Mapping[str, Any]
 """A table of a TOML file."""
 
-Measurement: TypeAlias = Mapping[str, Any] | str | None
+type Measurement = Mapping[str, Any] | str | None
 """The quantities that decide a claim, by name.
 
 They are reported as the claim's value, except those whose name starts with an underscore. If one

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from shoal.reproduce.paper import Measurement, Settings, resolve
 from shoal.reproduce.statistics import Array, estimate
 from shoal.study.rate_search import Score, TuningResult, tune
 
-Runs: TypeAlias = Mapping[str, Sequence[JobResult]]
+type Runs = Mapping[str, Sequence[JobResult]]
 """The runs of each method, one per seed. All methods have the same seeds, so runs are paired."""
 
 

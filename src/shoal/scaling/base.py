@@ -22,7 +22,7 @@ it for checkpoints and joining workers.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 SGD_FAMILY: frozenset[str] = frozenset({"sgd", "heavy_ball", "nesterov"})
 """Optimizers whose step is the learning rate times a weighted sum of gradients."""
@@ -32,9 +32,6 @@ ADAM_FAMILY: frozenset[str] = frozenset({"adam", "adamw"})
 
 ANY_OPTIMIZER: frozenset[str] = SGD_FAMILY | ADAM_FAMILY | {"any"}
 """All optimizers, including unrecognized ones."""
-
-
-StateT = TypeVar("StateT")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +73,7 @@ class GradientNoise:
     mean_square: float
 
 
-class Rule(Protocol[StateT]):
+class Rule[StateT](Protocol):
     """A learning-rate scaling rule. The module docstring gives the order of calls."""
 
     @property

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
-from shoal.scaling.base import At, Rule, StateT
+from shoal.scaling.base import At, Rule
 from shoal.scaling.schedules import Schedule
 
 
-class StepRate(NamedTuple, Generic[StateT]):
+class StepRate[StateT](NamedTuple):
     """The learning-rate factors of one step.
 
     Attributes:
@@ -30,7 +30,7 @@ class StepRate(NamedTuple, Generic[StateT]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LearningRate(Generic[StateT]):
+class LearningRate[StateT]:
     """A scaling rule combined with a resolved schedule (one whose length is known)."""
 
     rule: Rule[StateT]

@@ -5,14 +5,10 @@ They document what the scaling rules assume. Training uses torch's optimizers.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from torch import Tensor
 
-Value = TypeVar("Value", float, Tensor)
 
-
-def buffer_step(
+def buffer_step[Value: (float, Tensor)](
     weights: Value,
     buffer: Value,
     gradient: Value,
@@ -50,7 +46,7 @@ def buffer_step(
     return weights - lr * direction, new_buffer
 
 
-def velocity_step(
+def velocity_step[Value: (float, Tensor)](
     weights: Value,
     velocity: Value,
     gradient: Value,

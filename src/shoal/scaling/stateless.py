@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, fields
-from typing import Any, ClassVar, Generic, cast
+from typing import Any, ClassVar, cast
 
 from shoal.errors import UsageError
-from shoal.scaling.base import At, GradientNoise, StateT
+from shoal.scaling.base import At, GradientNoise
 
 
-class RuleDefaults(Generic[StateT]):
+class RuleDefaults[StateT]:
     """A rule that keeps its state, has no ramp, follows the sample count and leaves the momentum alone.
 
     ``state_type`` is a dataclass whose fields are annotated ``int`` or ``float``.

@@ -14,7 +14,6 @@ import heapq
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -22,7 +21,6 @@ import numpy.typing as npt
 from shoal.errors import UsageError
 
 Floats = npt.NDArray[np.float64]
-T = TypeVar("T")
 
 MIN_FACTOR = 0.2
 """Minimum step time as a fraction of the mean."""
@@ -30,7 +28,7 @@ MIN_FACTOR = 0.2
 _PRECOMPUTED_STEPS = 1024
 
 
-class EventQueue(Generic[T]):
+class EventQueue[T]:
     """Priority queue by virtual time. Ties keep their insertion order.
 
     Example:

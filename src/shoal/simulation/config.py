@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import MISSING, dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, Literal, TypeVar, cast, get_args
+from typing import Any, Literal, cast, get_args
 
 from shoal._support.config import ConfigTable, check_choice, check_type, error_context, read_toml
 from shoal.errors import UsageError
@@ -236,8 +236,6 @@ class SimulationConfig:
         return self.evaluate_every_samples or max(1, self.samples // 10)
 
 
-T = TypeVar("T")
-
 _RUN_KEYS = tuple(entry.name for entry in fields(SimulationConfig) if entry.name != "workload")
 _RECIPE_KEYS = ("name", "workload", "workload_parameters", "runs")
 _TOML_TYPES = {"int": int, "float": float, "bool": bool, "tuple": list}
@@ -329,7 +327,7 @@ def _parse_run(table: ConfigTable, workload: Workload, base: Path | None) -> Sim
     return replace(setup, schedule=schedule)
 
 
-def _build(cls: type[T], table: ConfigTable, **parsed: object) -> T:
+def _build[T](cls: type[T], table: ConfigTable, **parsed: object) -> T:
     """Create a dataclass, reading the fields that are not ``parsed`` by their annotations."""
     entries = fields(cast(Any, cls))
     table.check_keys(entry.name for entry in entries)
@@ -355,7 +353,7 @@ def _convert_number(table: ConfigTable, key: str) -> None:
             table.values[key] = float(table.values[key])
 
 
-def _parse_named(table: ConfigTable, create: Callable[..., T]) -> T:
+def _parse_named[T](table: ConfigTable, create: Callable[..., T]) -> T:
     settings = {key: value for key, value in table.values.items() if key != "name"}
     return create(table.require("name", str), **settings)
 
@@ -397,7 +395,7 @@ def _parse_slowdowns(table: ConfigTable) -> dict[int, float]:
     return {_parse_worker(key, table): float(table.require(key, float)) for key in table}
 
 
-def _parse_per_worker(cls: type[T], tables: Sequence[ConfigTable]) -> dict[int, tuple[T, ...]]:
+def _parse_per_worker[T](cls: type[T], tables: Sequence[ConfigTable]) -> dict[int, tuple[T, ...]]:
     by_worker: dict[int, tuple[T, ...]] = {}
     for table in tables:
         if ("worker" in table) == ("workers" in table):

@@ -18,7 +18,7 @@ import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from shoal.errors import UsageError
 from shoal.sync.traffic import SERVER, TransferRecord
@@ -26,7 +26,7 @@ from shoal.sync.traffic import SERVER, TransferRecord
 LinkName = Literal["intra", "inter"]
 LINKS: tuple[LinkName, LinkName] = ("intra", "inter")
 
-Port: TypeAlias = tuple[str, int]
+type Port = tuple[str, int]
 """``("worker", number)``, ``("out", node)`` or ``("in", node)``."""
 
 

@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf, isfinite
-from typing import Generic, TypeVar
-
-KeyT = TypeVar("KeyT", bound=Hashable)
 
 Score = tuple[float, float]
 """(error, loss), compared in that order. Lower is better."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class TuningResult(Generic[KeyT]):
+class TuningResult[KeyT: Hashable]:
     """Each method's best rate and scores, and the methods whose best rate is at the grid's edge."""
 
     best: Mapping[KeyT, float]
@@ -31,7 +28,7 @@ def _choose_lowest(scores: Mapping[float, Score]) -> float:
     return min(scores, key=scores.__getitem__)
 
 
-def tune(
+def tune[KeyT: Hashable](
     methods: Sequence[KeyT],
     rates: Sequence[float],
     trials: Callable[[Sequence[tuple[KeyT, float]]], Sequence[Score]],

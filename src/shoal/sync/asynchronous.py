@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from shoal.errors import UsageError
-from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, StateT, SyncRule
+from shoal.sync.base import Counters, Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.scoring import finite_rows
 from shoal.sync.stacked import Stacked
@@ -83,7 +83,7 @@ def check_supports_async(rule: SyncRule[Any]) -> None:
     check_features(features, f"{type(rule).__name__}: ")
 
 
-def sync_with_server(
+def sync_with_server[StateT: Counters](
     rule: SyncRule[StateT], state: StateT, x: Tensor, exchange: Exchange, signals: Signals
 ) -> Outcome[StateT]:
     """Run one worker's round with the parameter server.

@@ -23,13 +23,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import ClassVar, Generic, Literal, Protocol, TypeVar, cast
+from typing import ClassVar, Literal, Protocol, cast
 
 from torch import Size, Tensor
 
 from shoal.sync.states import Counters, StateValue, counted, from_values, to_values
-
-StateT = TypeVar("StateT", bound=Counters)
 
 ScoreName = Literal["auto", "own", "probe", "held_out"]
 CenterPlace = Literal["state", "server"]
@@ -174,7 +172,7 @@ class Pull:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Outcome(Generic[StateT]):
+class Outcome[StateT: Counters]:
     """The result of ``after_step``.
 
     Attributes:
@@ -260,7 +258,7 @@ class RuleCapabilities:
         return self.follows_leader and self.recovers_nonfinite
 
 
-class SyncRule(ABC, Generic[StateT]):
+class SyncRule[StateT: Counters](ABC):
     """Base class of sync rules. The module docstring gives the order of calls.
 
     A rule is a frozen dataclass of hyperparameters. It must implement ``init``, and also ``period`` and

@@ -7,7 +7,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from shoal.scaling.checks import CheckedFields
-from shoal.sync.base import CenterPlace, Outcome, Pull, StateT, SyncRule
+from shoal.sync.base import CenterPlace, Counters, Outcome, Pull, SyncRule
 
 MOMENTUM_POLICIES = ("keep", "reset", "interpolate")
 MEAN_STATISTICS_POLICIES = ("own", "mean", "recompute")
@@ -15,7 +15,7 @@ MEAN_STATISTICS_POLICIES = ("own", "mean", "recompute")
 SCORES = ("auto", "own", "probe", "held_out")
 
 
-class PeriodicRule(CheckedFields, SyncRule[StateT]):
+class PeriodicRule[StateT: Counters](CheckedFields, SyncRule[StateT]):
     """A rule with a round every ``sync_every`` steps. Its fields declare their ranges."""
 
     sync_every: int
@@ -33,7 +33,7 @@ class PeriodicRule(CheckedFields, SyncRule[StateT]):
         return self.center_place
 
 
-def restart_from(weights: Tensor, x: Tensor, state: StateT) -> Outcome[StateT]:
+def restart_from[StateT: Counters](weights: Tensor, x: Tensor, state: StateT) -> Outcome[StateT]:
     """End a round in which all rows of ``x`` take ``[1, d]`` weights that derive from their mean."""
     pull = Pull(toward="mean", fraction=1.0, rows=tuple(range(len(x))))
     return Outcome(x=weights.repeat(len(x), 1), state=state, pulls=(pull,), is_round=True)

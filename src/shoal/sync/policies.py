@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -31,7 +31,7 @@ from shoal.errors import UsageError
 from shoal.sync.base import Exchange, Outcome, Pull, SyncRule
 from shoal.sync.pulling import interpolate
 
-Tensors: TypeAlias = Mapping[str, Tensor]
+type Tensors = Mapping[str, Tensor]
 
 MEAN, VARIANCE, COUNT = "running_mean", "running_var", "num_batches_tracked"
 
@@ -250,10 +250,7 @@ def _interpolate_rows(buffer: Tensor, source: Tensor, pull: Pull) -> Tensor:
     return _copy_rows(moved, source, pull.replaced)
 
 
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
-
-
-def clone_module(model: ModuleT, shared: Iterable[Tensor] = ()) -> ModuleT:
+def clone_module[ModuleT: nn.Module](model: ModuleT, shared: Iterable[Tensor] = ()) -> ModuleT:
     """Deep-copy a model, detaching any cached non-leaf tensors.
 
     ``deepcopy`` rejects such tensors. ``weight_norm`` and ``spectral_norm`` cache one, as do modules that

@@ -7,7 +7,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from math import fsum, inf, isfinite, nan
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -242,10 +241,7 @@ class ScoredState(Counters):
     filled: Tensor = field(metadata=PER_ROW_FROM_ZERO)
 
 
-ScoredT = TypeVar("ScoredT", bound=ScoredState)
-
-
-class ScoringRule(PeriodicRule[ScoredT]):
+class ScoringRule[ScoredT: ScoredState](PeriodicRule[ScoredT]):
     """A rule that keeps each worker's recent losses, and scores workers as its capabilities ask."""
 
     def observe(self, state: ScoredT, signals: Signals) -> ScoredT:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -14,7 +14,6 @@ from shoal.errors import UsageError
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-    DataclassT = TypeVar("DataclassT", bound=DataclassInstance)
 
 StateValue = Tensor | float | int | str | None
 FORMAT = 1
@@ -29,10 +28,7 @@ class Counters:
     since: int = 0
 
 
-CountersT = TypeVar("CountersT", bound=Counters)
-
-
-def counted(state: CountersT) -> CountersT:
+def counted[CountersT: Counters](state: CountersT) -> CountersT:
     """Return the state after one more optimizer step."""
     return replace(state, steps=state.steps + 1, since=state.since + 1)
 
@@ -47,7 +43,7 @@ ON_WEIGHTS_DEVICE = {"lies": "beside weights"}
 """Field metadata: keep this tensor on the weights' device although its size differs."""
 
 
-def remap_rows(
+def remap_rows[DataclassT: DataclassInstance](
     state: DataclassT, rows: Sequence[int], *, joined: Collection[int] = ()
 ) -> DataclassT:
     """Rearrange the per-row fields of a state after a membership change.
@@ -84,7 +80,7 @@ def to_values(state: DataclassInstance, *, rule: str) -> dict[str, StateValue]:
     return values
 
 
-def from_values(
+def from_values[DataclassT: DataclassInstance](
     kind: type[DataclassT], values: Mapping[str, StateValue], *, rule: str
 ) -> DataclassT:
     """Rebuild a state from the result of :func:`to_values`, copying its tensors.

@@ -18,7 +18,7 @@ from torch import Tensor
 from shoal.distributed.elastic import threads
 from shoal.sync.stacked import Stacked
 
-T = TypeVar("T")
+T = TypeVar("T")  # A released name.
 
 PATIENCE_SECONDS = 20.0
 """Timeout that catches workers calling different collectives."""
@@ -85,7 +85,7 @@ class OneRow:
         """Apply an operation of the stacked exchange to all workers' rows."""
         return self._collective(row, lambda given: operation(torch.cat(given), *arguments))
 
-    def _collective(self, given: object, compute: Callable[[Any], T]) -> T:
+    def _collective[T](self, given: object, compute: Callable[[Any], T]) -> T:
         shared = self._shared
         shared.given[self._rank] = given
         if shared.barrier.wait(PATIENCE_SECONDS) == 0:
@@ -95,7 +95,7 @@ class OneRow:
         shared.barrier.wait(PATIENCE_SECONDS)
         return _own_copy(answer)
 
-    def _in_turn(self, what: str, act: Callable[[], T]) -> T:
+    def _in_turn[T](self, what: str, act: Callable[[], T]) -> T:
         """Let each rank in turn do one fetch and one push, in either order."""
         shared = self._shared
         with shared.changed:
@@ -110,11 +110,11 @@ class OneRow:
         return _own_copy(answer)
 
 
-def _own_copy(answer: T) -> T:
+def _own_copy[T](answer: T) -> T:
     return cast(T, answer.clone()) if isinstance(answer, Tensor) else answer
 
 
-def in_lockstep(workers: int, work: Callable[[OneRow], T]) -> list[T]:
+def in_lockstep[T](workers: int, work: Callable[[OneRow], T]) -> list[T]:
     """Run ``work`` in one thread per worker. Return results by rank, or raise a worker's error."""
     shared = _SharedState(workers)
 
@@ -128,7 +128,7 @@ def in_lockstep(workers: int, work: Callable[[OneRow], T]) -> list[T]:
     return run_in_threads(workers, run)
 
 
-def run_in_threads(workers: int, work: Callable[[int], T]) -> list[T]:
+def run_in_threads[T](workers: int, work: Callable[[int], T]) -> list[T]:
     """Return ``work(rank)`` of each thread, or raise the first error that is not a broken barrier."""
     results = [threads.submit(partial(work, rank), "shoal-check") for rank in range(workers)]
     ended = futures.as_completed(results, 10 * PATIENCE_SECONDS)

@@ -16,11 +16,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import isfinite
 from random import Random
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from shoal.scaling.base import At, GradientNoise, Rule
 
-StateT = TypeVar("StateT")
+StateT = TypeVar("StateT")  # A released name.
 
 KINDS = frozenset({"sgd", "heavy_ball", "nesterov", "adam", "adamw", "any"})
 EPOCH_SAMPLES = 1000
@@ -37,7 +37,7 @@ class Tick:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row(Generic[StateT]):
+class Row[StateT]:
     """A rule's outputs for one attempted step. ``state`` is the result of ``advance``."""
 
     at: At
@@ -60,7 +60,7 @@ class Row(Generic[StateT]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place(Generic[StateT]):
+class Place[StateT]:
     """The committed state, step count and sample count of a simulated run."""
 
     state: StateT
@@ -93,12 +93,12 @@ def noise_of(at: At) -> GradientNoise:
     )
 
 
-def begin(rule: Rule[StateT], global_batch: int) -> Place[StateT]:
+def begin[StateT](rule: Rule[StateT], global_batch: int) -> Place[StateT]:
     """Initialize a simulated run."""
     return Place(state=rule.init(moment(0, 0, global_batch)))
 
 
-def walk(
+def walk[StateT](
     rule: Rule[StateT], place: Place[StateT], script: Sequence[Tick]
 ) -> tuple[list[Row[StateT]], Place[StateT]]:
     """Run ``script`` from ``place``. Return one row per attempted step and the final position."""
@@ -126,7 +126,7 @@ def walk(
     return rows, place
 
 
-def random_script(rule: Rule[StateT], seed: int, steps: int = 120) -> list[Tick]:
+def random_script[StateT](rule: Rule[StateT], seed: int, steps: int = 120) -> list[Tick]:
     """Generate step attempts with global batches from 1/16 to 16 times the reference batch.
 
     A batch size lasts 1 to 40 steps, so changes occur both during and after ramps. One step in ten
@@ -145,11 +145,11 @@ def random_script(rule: Rule[StateT], seed: int, steps: int = 120) -> list[Tick]
     return script[:steps]
 
 
-def _failure(rule: Rule[StateT], message: str) -> AssertionError:
+def _failure[StateT](rule: Rule[StateT], message: str) -> AssertionError:
     return AssertionError(f"rule {rule.name!r}: {message}")
 
 
-def check_declarations(rule: Rule[StateT]) -> None:
+def check_declarations[StateT](rule: Rule[StateT]) -> None:
     """Check the rule's name, reference batch, optimizers and tested ratio."""
     if not rule.name:
         raise _failure(rule, "name must not be empty")
@@ -166,7 +166,7 @@ def check_declarations(rule: Rule[StateT]) -> None:
         raise _failure(rule, f"tested_ratio must be >= 1, got {rule.tested_ratio}")
 
 
-def check_start(rule: Rule[StateT]) -> None:
+def check_start[StateT](rule: Rule[StateT]) -> None:
     """Check that a run starts at the target multiplier unless ``ramp_end`` reports a warm-up."""
     for batch in (1, rule.reference_batch, 16 * rule.reference_batch):
         (row,), _ = walk(rule, begin(rule, batch), [Tick(global_batch=batch)])
@@ -178,7 +178,7 @@ def check_start(rule: Rule[StateT]) -> None:
             )
 
 
-def check_values(rule: Rule[StateT], seed: int) -> None:
+def check_values[StateT](rule: Rule[StateT], seed: int) -> None:
     """Check that factors are positive, progress is monotonic and only batch changes scale buffers."""
     script = random_script(rule, seed)
     rows, _ = walk(rule, begin(rule, script[0].global_batch), script)
@@ -205,7 +205,7 @@ def check_values(rule: Rule[StateT], seed: int) -> None:
             committed_batch = tick.global_batch
 
 
-def check_purity(rule: Rule[StateT], seed: int) -> None:
+def check_purity[StateT](rule: Rule[StateT], seed: int) -> None:
     """Check that the rule has no side effects and that ``advance`` is idempotent."""
     script = random_script(rule, seed)
     place = begin(rule, script[0].global_batch)
@@ -230,7 +230,7 @@ def check_purity(rule: Rule[StateT], seed: int) -> None:
         place = after
 
 
-def check_failed_steps(rule: Rule[StateT], seed: int) -> None:
+def check_failed_steps[StateT](rule: Rule[StateT], seed: int) -> None:
     """Check that aborted steps do not affect later steps."""
     script = random_script(rule, seed)
     kept = [tick for tick in script if tick.is_committed]
@@ -245,7 +245,7 @@ def check_failed_steps(rule: Rule[StateT], seed: int) -> None:
         raise _failure(rule, "failed steps changed the final state")
 
 
-def check_resume(rule: Rule[StateT], seed: int) -> None:
+def check_resume[StateT](rule: Rule[StateT], seed: int) -> None:
     """Check that a run continues identically after its state round-trips through JSON."""
     script = random_script(rule, seed)
     place = begin(rule, script[0].global_batch)
@@ -269,7 +269,7 @@ def check_resume(rule: Rule[StateT], seed: int) -> None:
             )
 
 
-def check_ramps(rule: Rule[StateT], seed: int) -> None:
+def check_ramps[StateT](rule: Rule[StateT], seed: int) -> None:
     """Check that the multiplier equals the target from the reported ``ramp_end`` on."""
     script = random_script(rule, seed)
     batch = script[-1].global_batch
@@ -298,7 +298,7 @@ def check_ramps(rule: Rule[StateT], seed: int) -> None:
             )
 
 
-def check_history(rule: Rule[StateT], seed: int) -> None:
+def check_history[StateT](rule: Rule[StateT], seed: int) -> None:
     """Check that the settled multiplier depends only on the batch size. Skips noise-based rules."""
     if rule.needs_noise:
         return
@@ -324,7 +324,7 @@ def check_history(rule: Rule[StateT], seed: int) -> None:
                 )
 
 
-def check_foreign_state(rule: Rule[StateT]) -> None:
+def check_foreign_state[StateT](rule: Rule[StateT]) -> None:
     """Check that ``from_dict`` raises ValueError for another rule's state."""
     try:
         rule.from_dict({"no_rule_has_this_field": 1.0})
@@ -333,7 +333,7 @@ def check_foreign_state(rule: Rule[StateT]) -> None:
     raise _failure(rule, "from_dict must raise ValueError for the state of another rule")
 
 
-def check_rule(rule: Rule[StateT], *, seeds: int = 5) -> None:
+def check_rule[StateT](rule: Rule[StateT], *, seeds: int = 5) -> None:
     """Run all checks on ``seeds`` random scripts.
 
     Raises:

@@ -32,8 +32,8 @@ from shoal.testing.sync_task import (
     LAYOUT,
     LR,
     NUMBERS,
+    Counters,
     Place,
-    StateT,
     Task,
     begin,
     integer_trace,
@@ -111,7 +111,7 @@ def check_alone(rule: SyncRule[Any]) -> None:
             )
 
 
-def check_purity(rule: SyncRule[StateT], workers: int) -> None:
+def check_purity[StateT: Counters](rule: SyncRule[StateT], workers: int) -> None:
     """Check that steps are deterministic and do not modify their inputs."""
     task, exchange = Task(), Stacked(workers)
     place = begin(rule, task, exchange)
@@ -133,7 +133,7 @@ def check_purity(rule: SyncRule[StateT], workers: int) -> None:
         place = following
 
 
-def check_resume(rule: SyncRule[StateT], workers: int) -> None:
+def check_resume[StateT: Counters](rule: SyncRule[StateT], workers: int) -> None:
     """Check that saving and loading the state after any step changes nothing."""
     task, exchange = Task(), Stacked(workers)
     expected, _, _ = run(rule, workers=workers, steps=span(rule))
@@ -184,7 +184,7 @@ def check_counter(rule: SyncRule[Any], workers: int) -> None:
     _require(rounds == due, rule, f"rounds after steps {rounds}; they are due after {due}")
 
 
-def check_early_round(rule: SyncRule[StateT], workers: int) -> None:
+def check_early_round[StateT: Counters](rule: SyncRule[StateT], workers: int) -> None:
     """Check that an early round, as under the total-count trigger, restarts the period."""
     task, exchange = Task(), Stacked(workers)
     _, place = walk(rule, task, exchange, begin(rule, task, exchange), (rule.period or 1) + 1)
@@ -269,7 +269,7 @@ def check_unused_branch(rule: SyncRule[Any], workers: int) -> None:
         )
 
 
-def check_joins(rule: SyncRule[StateT], workers: int) -> None:
+def check_joins[StateT: Counters](rule: SyncRule[StateT], workers: int) -> None:
     """Check that mid-period membership changes preserve counters and the remaining workers."""
     task, exchange = Task(), Stacked(workers)
     place = begin(rule, task, exchange)

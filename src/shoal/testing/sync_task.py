@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from dataclasses import dataclass, field
 from math import nan
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Size, Tensor
@@ -14,7 +14,7 @@ from shoal.sync.base import Event, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import Counters
 
-StateT = TypeVar("StateT", bound=Counters)
+StateT = TypeVar("StateT", bound=Counters)  # A released name.
 
 LAYOUT = (Size([6, 5]), Size([7]), Size([12, 4]))
 """Shapes of the parameters of the test problem."""
@@ -132,7 +132,7 @@ class Integers:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Place(Generic[StateT]):
+class Place[StateT: Counters]:
     """The weights, rule state and step count of a run."""
 
     x: Tensor
@@ -149,13 +149,15 @@ class Row:
     events: tuple[Event, ...] = field(default=())
 
 
-def begin(rule: SyncRule[StateT], task: Task, exchange: Exchange) -> Place[StateT]:
+def begin[StateT: Counters](
+    rule: SyncRule[StateT], task: Task, exchange: Exchange
+) -> Place[StateT]:
     """Initialize the local rows and the rule."""
     x = task.start(exchange.workers)[list(exchange.ranks)]
     return Place(x=x, state=rule.init(x, exchange, LAYOUT))
 
 
-def step(
+def step[StateT: Counters](
     rule: SyncRule[StateT], task: Trains, exchange: Exchange, place: Place[StateT], lr: float = LR
 ) -> tuple[Place[StateT], Outcome[StateT]]:
     """Take one plain SGD step under the rule."""
@@ -167,7 +169,7 @@ def step(
     return Place(x=outcome.x, state=outcome.state, step=place.step + 1), outcome
 
 
-def walk(
+def walk[StateT: Counters](
     rule: SyncRule[StateT], task: Trains, exchange: Exchange, place: Place[StateT], steps: int
 ) -> tuple[list[Row], Place[StateT]]:
     """Take several steps. Return a record of each, and the final position."""
@@ -178,7 +180,7 @@ def walk(
     return rows, place
 
 
-def run(
+def run[StateT: Counters](
     rule: SyncRule[StateT], *, workers: int, steps: int, task: Task | None = None
 ) -> tuple[list[Row], Place[StateT], Stacked]:
     """Train stacked workers from the start. Return the step records, final position and exchange."""
@@ -211,7 +213,7 @@ def run_integers(
     return trace, exchange
 
 
-def save_and_load(rule: SyncRule[StateT], state: StateT) -> StateT:
+def save_and_load[StateT: Counters](rule: SyncRule[StateT], state: StateT) -> StateT:
     """Return a state as it is after a restart."""
     file = io.BytesIO()
     torch.save(rule.state_dict(state), file)

@@ -25,7 +25,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -38,8 +38,6 @@ from shoal.testing.thread_coordinator import Mismatch, Over, ThreadCoordinator, 
 
 __all__ = ["Ended", "Mismatch", "ThreadScript", "ThreadWorld", "run_workers"]
 
-ResultT = TypeVar("ResultT")
-
 
 @dataclass(frozen=True)
 class Ended:
@@ -49,7 +47,7 @@ class Ended:
     code: int | None = None
 
 
-def run_workers(
+def run_workers[ResultT](
     workers: int,
     function: Callable[[ThreadWorld], ResultT],
     script: ThreadScript | None = None,

@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 from shoal.errors import UsageError
 
@@ -236,7 +236,7 @@ class Discrete:
         return self
 
 
-Scale: TypeAlias = Linear | Log | ReverseLog | Integer | Discrete
+type Scale = Linear | Log | ReverseLog | Integer | Discrete
 
 SCALES: Mapping[str, Callable[..., Scale]] = {
     scale.kind: scale for scale in (Linear, Log, ReverseLog, Integer, Discrete)

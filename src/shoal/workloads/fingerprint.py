@@ -27,7 +27,7 @@ from functools import cache, partial
 from importlib import resources
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 from torch import Tensor
@@ -42,9 +42,6 @@ _DOCSTRINGS = {
 }
 
 
-_Code = TypeVar("_Code")
-
-
 @dataclass(frozen=True)
 class _Component:
     """A versioned function or class of shoal."""
@@ -54,14 +51,14 @@ class _Component:
     settings: Mapping[str, object] = field(default_factory=dict[str, object])
 
 
-def versioned(name: str, *, version: int, **settings: object) -> Callable[[_Code], _Code]:
+def versioned[Code](name: str, *, version: int, **settings: object) -> Callable[[Code], Code]:
     """Identify a function or class of shoal in fingerprints by name, version and settings.
 
     When a change alters its results, raise its version and that of every component that calls it.
     Studies started with the earlier version then refuse to resume.
     """
 
-    def decorate(code: _Code) -> _Code:
+    def decorate(code: Code) -> Code:
         cast(Any, code)._shoal_component = _Component(name, version, settings)
         return code
 
@@ -194,7 +191,7 @@ def _read_source(code: Any) -> str | None:
         if inspect.isclass(code) and _package_of(code) in ("torch", "shoal"):
             return _read_library_class(code)
         return inspect.cleandoc(inspect.getsource(code))
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return None
 
 
@@ -247,7 +244,7 @@ def _strip_comments(text: str) -> list[str]:
     lines = text.splitlines()
     try:
         tokens = list(tokenize.generate_tokens(io.StringIO(text).readline))
-    except (tokenize.TokenError, SyntaxError):  # A lambda's line may be an incomplete statement.
+    except tokenize.TokenError, SyntaxError:  # A lambda's line may be an incomplete statement.
         return [line.rstrip() for line in lines]
     prose = [token for token in tokens if token.type == tokenize.COMMENT]
     code = [token for token in tokens if token.type not in (tokenize.COMMENT, tokenize.NL)]

@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -40,10 +40,10 @@ from shoal.workloads.fingerprint import describe_code, versioned
 from shoal.workloads.ghost_norm import GhostBatchNorm
 from shoal.workloads.metrics import MetricAccumulator, SetMetric, WeightedMean, is_torchmetric
 
-Split: TypeAlias = tuple[Tensor, Tensor]
+type Split = tuple[Tensor, Tensor]
 """Inputs [n, ...] and targets [n, ...] of the same samples."""
 
-PerSample: TypeAlias = Callable[[Tensor, Tensor], Tensor]
+type PerSample = Callable[[Tensor, Tensor], Tensor]
 """Maps (output, target) for B samples to a tensor of shape [B]."""
 
 SPLITS = ("train", "val", "test")
@@ -570,7 +570,7 @@ def _list_options(function: Any) -> dict[str, Any]:
     """Return the defaults of a callable's optional arguments."""
     try:
         arguments = inspect.signature(function).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {}
     return {name: a.default for name, a in arguments.items() if a.default is not a.empty}
 

@@ -69,7 +69,7 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
             return {"removed": sweep(TOKEN)}
         case {"do": "fork"}:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # 3.12 warns of threads: the child only sleeps
+                warnings.simplefilter("ignore")  # Python warns of threads: the child only sleeps
                 child = os.fork()
             if child == 0:
                 time.sleep(60)

@@ -19,13 +19,12 @@ from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from time import monotonic
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from shoal._support.progress import note_progress
 from shoal.distributed.control import compression, security
 from shoal.distributed.control.http import join_address, split_address
 
-_T = TypeVar("_T")
 _POLL_SECONDS = 0.1
 _MAX_HEAD_BYTES = 64 * 1024
 _SEND_BYTES = 256 * 1024
@@ -248,7 +247,7 @@ class Connection:
             return count
         raise ConnectionError("the peer closed the connection early")
 
-    def _wait(self, attempt: Callable[[], _T], error: type[TimeoutError] = TimeoutError) -> _T:
+    def _wait[T](self, attempt: Callable[[], T], error: type[TimeoutError] = TimeoutError) -> T:
         last_attempt_at = monotonic() + self.idle_seconds - _POLL_SECONDS
         while True:
             self.check()

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.control.client import BackgroundCaller, ControlClient, RequestRejected
@@ -30,7 +30,6 @@ POST_SECONDS = 0.002  # minimum interval between step reports
 REPEAT_SECONDS = 0.5  # unchanged counts are resent in case the store was reset
 
 Row = Mapping[str, object]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -187,7 +186,7 @@ class CoordinationClient:
             with contextlib.suppress(InvalidStateError):  # it was cancelled, or just answered
                 request.future.set_exception(error)
 
-    def _submit(
+    def _submit[T](
         self, route: str, body: dict[str, object], read: Callable[[dict[str, Any]], T]
     ) -> Future[T]:
         body = {"name": self._name, "period": self._period.key, **body}

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal._support.patches import Patch
 from shoal._support.worker_env import worker_env
@@ -35,7 +35,6 @@ SIGNALS = Patch(
     purpose="A preempted worker leaves after its step, and one that loses the supervisor writes a checkpoint.",
 )
 
-_T = TypeVar("_T")
 _is_supervisor_lost = False
 
 
@@ -79,7 +78,7 @@ def call_supervisor(
     )
 
 
-def repeat_through_outage(request: Callable[[], _T]) -> _T:
+def repeat_through_outage[T](request: Callable[[], T]) -> T:
     """Repeat a request to the supervisor through an outage or a takeover.
 
     An agent's worker tries until the agent gives up, and a supervisor's own for the run's patience.

@@ -253,7 +253,7 @@ def exit_if_stuck(device: torch.device, step_seconds: float) -> Iterator[None]:
 
     timer = threading.Timer(seconds, end)
     timer.daemon = True
-    with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads during shutdown.
+    with contextlib.suppress(RuntimeError):  # Python cannot start threads during shutdown.
         timer.start()
     try:
         with kill_after(seconds + _REPORT_SECONDS):  # The report needs the GIL.

@@ -107,7 +107,7 @@ class KernelQueue:
                 for communicator in communicators:
                     try:
                         aborting.append(threads.start(communicator.abort, "shoal-abort-nccl"))
-                    except RuntimeError:  # Python 3.12 cannot start threads during shutdown.
+                    except RuntimeError:  # Python cannot start threads during shutdown.
                         communicator.abort()
                 for thread in aborting:
                     thread.join()

@@ -8,12 +8,10 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from time import monotonic
-from typing import TypeVar
 
 from shoal._support.worker_thread import WorkerThread
 
 EXIT_SECONDS = 2.0
-_T = TypeVar("_T")
 
 _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 
@@ -30,9 +28,9 @@ def start(target: Callable[[], object], name: str) -> threading.Thread:
     return thread
 
 
-def submit(function: Callable[[], _T], name: str) -> Future[_T]:
+def submit[T](function: Callable[[], T], name: str) -> Future[T]:
     """Call ``function`` in such a thread. An executor refuses work at exit, where a fleet may still sync."""
-    future: Future[_T] = Future()
+    future: Future[T] = Future()
 
     def run() -> None:
         try:

@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -30,7 +29,6 @@ _UNSCALED_MEMBERS = 16
 # Unread rows must fit into a socket's buffer, or a send would wait for the peer.
 _MAX_UNREAD_ROUNDS = 16
 _HELLO = struct.Struct("<3q")  # the listener's key in two words, and the caller's rank
-_T = TypeVar("_T")
 
 
 class SocketMesh:
@@ -114,7 +112,7 @@ class SocketMesh:
             data += part
         return data
 
-    def _poll(self, attempt: Callable[[], _T]) -> _T:
+    def _poll[T](self, attempt: Callable[[], T]) -> T:
         while True:
             try:
                 return attempt()

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from time import sleep
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -28,8 +28,6 @@ from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.control.connection import Connection, ResponseHead
 from shoal.distributed.transfer.serialization import TensorBytes, TransferError
 from shoal.distributed.transfer.sockets import SocketBytes, socket_bytes_or_zero
-
-T = TypeVar("T")
 
 PATH = "/variable"
 STATUS_CORRUPT, STATUS_MOVED = 422, 410
@@ -208,7 +206,7 @@ class ParameterServerConnection:
             self.socket += socket_bytes_or_zero(connection.socket)
             connection.close()
 
-    def _retry(self, request: Callable[[Connection], T]) -> T:
+    def _retry[T](self, request: Callable[[Connection], T]) -> T:
         """Retry after a broken connection, but not after an idle timeout."""
         for failures in range(1, _TRIES + 1):
             try:

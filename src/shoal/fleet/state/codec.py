@@ -391,7 +391,7 @@ class _Encoder:
             with suppress(_Unstorable):
                 return self._pickle(value)
             return self._encode_object(value)
-        except (_Unstorable, _NeedsPickle, RecursionError):
+        except _Unstorable, _NeedsPickle, RecursionError:
             self._seen = None
             if self._refers and not isinstance(value, dict):
                 return _refer_to(value)

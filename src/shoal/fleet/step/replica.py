@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
@@ -55,4 +55,4 @@ class WholeModel:
         pass
 
 
-Replica: TypeAlias = "WholeModel | ShardedModel"
+type Replica = "WholeModel | ShardedModel"

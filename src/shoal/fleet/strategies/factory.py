@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import nn
@@ -36,9 +36,6 @@ if TYPE_CHECKING:
     from shoal.fleet.sync.rounds.flat import FlatWeights
     from shoal.fleet.sync.rounds.transport import BroadcastTransport
     from shoal.sync.leader import Leader
-
-StateT = TypeVar("StateT", bound=WorkerState)
-DriverT = TypeVar("DriverT", bound="SyncDriver")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,7 +124,9 @@ class StrategyFactory:
             on_wait=self.on_wait,
         )
 
-    def _worker_state(self, kind: type[StateT], executor: StepExecutor) -> StateT:
+    def _worker_state[StateT: WorkerState](
+        self, kind: type[StateT], executor: StepExecutor
+    ) -> StateT:
         return kind(
             executor,
             progress=self.progress,
@@ -136,7 +135,7 @@ class StrategyFactory:
             settings=self.state_settings,
         )
 
-    def _driver(
+    def _driver[DriverT: SyncDriver](
         self,
         kind: type[DriverT],
         flat: FlatWeights,

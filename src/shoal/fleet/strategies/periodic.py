@@ -33,7 +33,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -78,7 +78,6 @@ from shoal.fleet.sync.rounds.output_model import WHICH, OutputModelCache, Which,
 from shoal.fleet.sync.rounds.trigger import DISTANT_SECONDS, RoundTrigger
 from shoal.fleet.sync.rounds.worker_state import STATE_KEY
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 DEFAULT_PERIOD_STEPS = 64
@@ -413,7 +412,7 @@ class PeriodicStrategy(SyncStrategy):
             self.commit_step()
         return done
 
-    def _run_sync_point(
+    def _run_sync_point[T](
         self, kind: Collective, act: Callable[[FleetExchange], T], *, binds: bool = False
     ) -> T | None:
         """Open a sync point and return ``act(exchange)``, starting again whenever a peer fails.

@@ -5,15 +5,13 @@ from __future__ import annotations
 import itertools
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from shoal.data.randomness import GlobalRandomState, SampleRandomness
 from shoal.integrations.shared.workers import Workers
-
-LoaderT = TypeVar("LoaderT", bound=DataLoader[Any])
 
 
 class SharedPass:
@@ -138,7 +136,7 @@ def has_indexed_batches(loader: Any) -> bool:
     )
 
 
-def select_batches(
+def select_batches[LoaderT: DataLoader[Any]](
     loader: DataLoader[Any], batches: Sequence[list[int]], kind: type[LoaderT] = DataLoader
 ) -> LoaderT:
     """Return a loader with the same settings, for the given lists of sample indices."""

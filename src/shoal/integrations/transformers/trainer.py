@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext
 from fractions import Fraction
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import transformers
@@ -85,7 +85,6 @@ _log = logging.getLogger(__name__)
 if worker_env.start_seed is not None:
     use_own_gpu(transformers.training_args)
 
-TrainerT = TypeVar("TrainerT", bound=Trainer)
 
 _OLDEST_VERSION = (5, 6)
 _NEWEST_TESTED_VERSION = Version(private_names.TESTED_VERSIONS["transformers"]).release
@@ -114,7 +113,7 @@ redirect_functions()
 watch_arguments()
 
 
-def elastic(
+def elastic[TrainerT: Trainer](
     trainer: TrainerT,
     *,
     split_validation: bool | None = None,

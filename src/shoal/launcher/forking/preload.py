@@ -381,7 +381,7 @@ def _find_caller(frame: FrameType) -> _Caller:
     name = frame.f_globals.get("__name__") or ""
     if name.partition(".")[0] in sys.stdlib_module_names and frame.f_back is not None:
         return _find_caller(frame.f_back)
-    # Python 3.12 changes the offset of a loop's instruction when it specializes it, but not its position.
+    # Python can change the offset of a loop's instruction when it specializes it, but not its position.
     positions = itertools.islice(frame.f_code.co_positions(), frame.f_lasti // 2, None)
     return _Caller(name, next(positions))
 
@@ -414,7 +414,7 @@ def _has_threads() -> bool:
 
 
 def _succeeds_in_fork(function: Callable[[], object]) -> bool:
-    with warnings.catch_warnings(action="ignore"):  # Python 3.12 warns about threads.
+    with warnings.catch_warnings(action="ignore"):  # Python warns about threads.
         pid = os.fork()
     if pid == 0:
         try:

@@ -5,9 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
 @dataclass(kw_only=True)
@@ -91,7 +88,7 @@ class WorkerRecord:
         return get_number(self.row, "commits", -1)
 
 
-def get_number(row: Mapping[str, object], key: str, default: _T) -> float | _T:
+def get_number[T](row: Mapping[str, object], key: str, default: T) -> float | T:
     """Return ``row[key]`` if it is a number, else ``default``."""
     value = row.get(key)
     return value if isinstance(value, int | float) and not isinstance(value, bool) else default

@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -56,7 +56,7 @@ from shoal.trials.records import CONFIRM, SearchKey
 from shoal.workloads.load import load_workload
 from shoal.workloads.workload import Workload
 
-Trainer: TypeAlias = Callable[[Settings, Settings, Path], dict[str, Any]]
+type Trainer = Callable[[Settings, Settings, Path], dict[str, Any]]
 
 _ERROR = "classification_error"
 _PROGRESS_SECONDS = 60.0

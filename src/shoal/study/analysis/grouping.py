@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
 
 
-def group_pairs(pairs: Iterable[tuple[KeyT, ValueT]]) -> dict[KeyT, list[ValueT]]:
+def group_pairs[KeyT, ValueT](pairs: Iterable[tuple[KeyT, ValueT]]) -> dict[KeyT, list[ValueT]]:
     """Collect the values of (key, value) pairs. Keys and values keep their order."""
     groups: dict[KeyT, list[ValueT]] = {}
     for key, value in pairs:

@@ -64,7 +64,7 @@ def count_runner_slots(device: str) -> int:
 @contextmanager
 def exact_arithmetic(
     device: torch.device, setup: Callable[[], object] = lambda: None
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     """Use full float32 precision and deterministic kernels on CUDA.
 
     With TF32, stacked trials would not match the plain training loop. torch enables it for
@@ -107,7 +107,7 @@ def exact_arithmetic(
 
 
 @contextmanager
-def flushed_denormals() -> Generator[None, None, None]:
+def flushed_denormals() -> Generator[None]:
     """Flush denormal floats to zero inside the block, if torch uses one thread.
 
     The momentum of a weight without gradient (a dead unit, a constant pixel) decays to a denormal

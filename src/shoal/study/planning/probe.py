@@ -72,7 +72,7 @@ def step_seconds(
 
 
 @contextmanager
-def wrap_step_errors(spec: StudySpec, global_batch: int) -> Generator[None, None, None]:
+def wrap_step_errors(spec: StudySpec, global_batch: int) -> Generator[None]:
     """Report a failed training step as a ``UsageError``."""
     try:
         yield
@@ -110,7 +110,7 @@ def initial_error(workload: Workload, metric: str, *, seeds: int = 3) -> Initial
 
 
 @contextmanager
-def one_thread() -> Generator[None, None, None]:
+def one_thread() -> Generator[None]:
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from importlib import resources
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 
 from shoal._support.journal import decode
 from shoal.errors import ShoalError, UsageError
@@ -35,8 +35,7 @@ from shoal.study.directory import list_numbered
 if TYPE_CHECKING:
     import duckdb
 
-T = TypeVar("T")
-Connection: TypeAlias = "duckdb.DuckDBPyConnection"
+type Connection = "duckdb.DuckDBPyConnection"
 
 _TRIES = 10
 _BLOCK = 1 << 20
@@ -200,7 +199,7 @@ def open_database() -> Iterator[tuple[Connection, Path]]:
         yield connection, Path(scratch)
 
 
-def with_rows(directory: Path, use: Callable[[Connection], T]) -> T:
+def with_rows[T](directory: Path, use: Callable[[Connection], T]) -> T:
     """Call ``use`` with a connection that has a study's raw ``KIND_rows`` and its views.
 
     Writers may be active. ``use`` is called again if a compaction removes a file that it reads.
@@ -374,7 +373,7 @@ def _commit(directory: Path, manifest: CompactionManifest) -> bool:
     fresh = _write_temporary(path, json.dumps(content, indent=1))
     try:
         os.link(fresh, path)
-    except (FileExistsError, FileNotFoundError):
+    except FileExistsError, FileNotFoundError:
         return False
     finally:
         fresh.unlink(missing_ok=True)

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +19,6 @@ from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.sync.rounds.transport import ChainTransport
 from shoal.sync import SyncRule
 
-T = TypeVar("T")
 _SECONDS = 30.0
 
 
@@ -85,7 +84,7 @@ class ThreadFleet:
         self.workers = [Worker(room, rank, model, rule) for rank, model in enumerate(models)]
         self._sync_count = 0
 
-    def run_sync_point(self, act: Callable[[Worker, FleetExchange], T]) -> list[T]:
+    def run_sync_point[T](self, act: Callable[[Worker, FleetExchange], T]) -> list[T]:
         """Call ``act`` on all workers at a sync point and return the results."""
         self._sync_count += 1
         names = tuple(worker.name for worker in self.workers)

@@ -18,7 +18,6 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
-from typing import TypeVar
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.ledger import SampleLedger
@@ -280,8 +279,6 @@ def _split_steps(spans: Sequence[Span], size: int, micro_batch: int | None) -> l
     return steps
 
 
-T = TypeVar("T")
-
 _LEASED_PERIODS = 2
 _CHECK_SECONDS = 0.25
 
@@ -363,7 +360,7 @@ class RemoteLeases:
         return self.counter.reserve(count), count
 
 
-def wait_for_reply(asked: Future[T], timeout_seconds: float) -> T:
+def wait_for_reply[T](asked: Future[T], timeout_seconds: float) -> T:
     """Wait for the supervisor's reply, raising ResumableStop on timeout or if it is lost."""
     deadline = time.monotonic() + timeout_seconds
     while (left := deadline - time.monotonic()) > 0:

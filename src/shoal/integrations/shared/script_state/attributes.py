@@ -20,7 +20,7 @@ from itertools import chain, count, islice
 from operator import is_
 from queue import Queue, SimpleQueue
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -45,8 +45,6 @@ from shoal.integrations.shared.script_state.snapshots import (
     read_items,
     sample_tensor,
 )
-
-T = TypeVar("T")
 
 _FRAMEWORKS = frozenset(
     {
@@ -83,7 +81,7 @@ def is_hosted(key: str) -> bool:
     return key.startswith(f"{HOSTED}.")
 
 
-def name_objects(objects: Iterable[T]) -> dict[str, T]:
+def name_objects[T](objects: Iterable[T]) -> dict[str, T]:
     """Name each after its class, and number those of one class."""
     named: dict[str, T] = {}
     for obj in objects:
@@ -168,8 +166,8 @@ class _Owner:
 
     @property
     def has_same_objects(self) -> bool:
-        present = map(self.holder.get, self.attributes, self._absent)
-        return len(self.holder) == self._size and all(map(is_, present, self._values))
+        present = map(self.holder.get, self.attributes, self._absent, strict=False)
+        return len(self.holder) == self._size and all(map(is_, present, self._values, strict=False))
 
     def find(self, name: str) -> _Attribute:
         if name not in self.attributes:
@@ -409,7 +407,7 @@ class ScriptAttributes:
                 each.snapshot.compare((each.key,), comparison)
         try:
             comparison.take([edit.value for edit in comparison.edits])
-        except (NotPlain, TooLarge):
+        except NotPlain, TooLarge:
             return []
         return comparison.edits
 

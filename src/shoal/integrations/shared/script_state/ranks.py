@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.rank_store import take_records
@@ -48,7 +48,6 @@ from shoal.integrations.shared.start import read_start_rank
 from shoal.integrations.shared.workers import Workers
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _PART_NAME = "shoal.script_state"
 _THOROUGH_EVERY_STEPS = 256
@@ -293,7 +292,7 @@ class RankAttributes:
         self._is_at_boundary = True
         self._mark("boundary", is_thorough=is_between_epochs or is_review)
 
-    def run_hook(self, name: str, call: Callable[[], T], *, is_rare: bool) -> T:
+    def run_hook[T](self, name: str, call: Callable[[], T], *, is_rare: bool) -> T:
         """Make a call whose effect on rank 0 must not be lost.
 
         Args:
