@@ -2,6 +2,7 @@
 
 import inspect
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from shoal.distributed.base import RowExchange
 from shoal.distributed.custom_world import complete_world, name_world
 from shoal.distributed.single import SingleWorld
 from shoal.distributed.socket_meter import SocketMeter
+from shoal.fleet.session.worker import ChangeHolder
 from shoal.sync import LocalSGD
 
 
@@ -117,6 +119,19 @@ def test_a_world_with_defaults_keeps_its_row_exchange():
     assert inspect.getattr_static(world, "exchange_rows") is given.exchange_rows
     assert isinstance(world, RowExchange)
     assert not isinstance(complete_world(SimpleNamespace()), RowExchange)
+
+
+def test_a_world_that_forwards_its_members_keeps_the_optional_protocols():
+    inner = SimpleNamespace(
+        connect_rows=Mock(), exchange_rows=Mock(), hold_changes=Mock(), release_changes=Mock()
+    )
+
+    class Proxy:
+        def __getattr__(self, name):
+            return getattr(inner, name)
+
+    world = complete_world(Proxy())
+    assert isinstance(world, RowExchange) and isinstance(world, ChangeHolder)
 
 
 def test_a_socket_meter_takes_a_world_without_connections():

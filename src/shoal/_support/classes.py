@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import sys
 from typing import Any
 
@@ -10,6 +12,11 @@ def is_instance(value: object, module: str, name: str) -> bool:
     """As ``isinstance``, without importing ``module``. No instance can exist before that import."""
     kind = getattr(sys.modules.get(module), name, None)
     return isinstance(kind, type) and issubclass(type(value), kind)
+
+
+def is_routine(value: object) -> bool:
+    """As ``inspect.isroutine``, but false for a ``partial``, which has arguments and no name."""
+    return inspect.isroutine(value) and not isinstance(value, functools.partial)
 
 
 def qualify(value: Any) -> str:

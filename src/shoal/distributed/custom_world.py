@@ -5,11 +5,13 @@ from __future__ import annotations
 import inspect
 from typing import Any, cast
 
-from shoal.distributed.base import CURRENT_NAMES, RowExchange, World, WorldDefaults
+from shoal.distributed.base import CURRENT_NAMES, World, WorldDefaults
 
 _MISSING = object()
 _DEFAULTS = WorldDefaults()
 _OPTIONAL_MEMBERS = tuple(name for name in vars(WorldDefaults) if not name.startswith("_"))
+# shoal finds these through ``isinstance`` with a protocol, which ignores ``__getattr__``.
+_PROTOCOL_METHODS = ("connect_rows", "exchange_rows", "hold_changes", "release_changes")
 
 
 def complete_world(world: object) -> World:
@@ -34,9 +36,9 @@ class _WorldWithDefaults:
 
     def __init__(self, world: object) -> None:
         self.given_world = world
-        if isinstance(world, RowExchange):  # That test ignores ``__getattr__``.
-            self.connect_rows = world.connect_rows
-            self.exchange_rows = world.exchange_rows
+        for name in _PROTOCOL_METHODS:
+            if hasattr(world, name):
+                setattr(self, name, getattr(world, name))
 
     def __getattr__(self, name: str) -> Any:
         if name not in _OPTIONAL_MEMBERS:

@@ -32,6 +32,7 @@ from typing import Any, cast
 import numpy as np
 from torch import Tensor
 
+from shoal._support.classes import is_routine
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import LossBase
 from shoal.workloads.metrics import SetMetric, WeightedMean, is_torchmetric
@@ -126,7 +127,7 @@ class _CodeWalker:
 
     def _describe_without_source(self, code: object) -> Iterator[str]:
         """Describe a function or class by name, and an instance by class and attributes."""
-        named = code if inspect.isroutine(code) or inspect.isclass(code) else type(code)
+        named = code if is_routine(code) or inspect.isclass(code) else type(code)
         if named is code or _package_of(named) == "torch":
             yield f"{named.__module__}.{getattr(named, '__qualname__', '')}"
         else:

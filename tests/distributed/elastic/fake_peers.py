@@ -75,7 +75,7 @@ class FakePeers:
         )
         self.server = Mock(port=0, set_status=lambda status: self.statuses.update(w0=status))
         self.coordinator = Mock(request_quorum=self._answer, has_lost_reply=False, reachable=True)
-        self.holder = Mock(position=lambda: self.position)
+        self.holder = Mock(position=lambda: self.position, snapshot_for=Mock())
         replacements = {
             "StateServer": lambda *_: self.server,
             "QuorumClient": lambda *_: self.coordinator,

@@ -1,6 +1,7 @@
 """The values on each side of the encoder's conditions, and what it does with one that it cannot store."""
 
 import functools
+import itertools
 import threading
 import time
 from collections import OrderedDict, defaultdict, deque
@@ -16,6 +17,7 @@ from torch import nn
 from shoal._support.trees import list_tensors, map_tensors
 from shoal.errors import UsageError
 from shoal.fleet.state.codec import PICKLE, Components, ValueCodec, comparing, is_plain, node
+from shoal.fleet.state.pickles import list_contents
 from shoal.fleet.state.released_values import upgrade, upgrade_optimizer
 from tests.fleet.state.test_value_types import Box, Holder, Level, Point, describe, transfer
 
@@ -109,6 +111,24 @@ def test_a_list_that_holds_itself_is_refused_except_in_a_schedulers_object():
     with pytest.raises(UsageError, match="'part' refers to itself"):
         CODEC.encode(items, "part")
     assert restore(Box([items] * 2), REFERRING, Box([[0, "own"]] * 2)) == Box([[1, "own"]] * 2)
+
+
+@pytest.mark.parametrize("codec", [CODEC, COPYING])
+def test_a_partial_returns_with_its_arguments(codec):
+    assert restore(functools.partial(pow, 2), codec)(3) == 8
+
+
+@pytest.mark.parametrize("arguments", [(), (5,), (5, -2), (0.5, 0.25), (2**70,)])
+def test_a_counter_continues(arguments):
+    counter = itertools.count(*arguments)
+    next(counter)
+    restored = restore(Box(counter)).content
+    assert [next(restored), next(restored)] == [next(counter), next(counter)]
+
+
+@pytest.mark.parametrize("make", [itertools.count, lambda n: functools.partial(pow, n)])
+def test_workers_can_tell_counters_and_partials_apart(make):
+    assert list_contents([make(2)]) == list_contents([make(2)]) != list_contents([make(3)])
 
 
 def test_an_object_that_holds_an_optimizer_keeps_its_data():

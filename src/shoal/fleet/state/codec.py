@@ -39,7 +39,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from shoal._support.classes import find_class, find_global, qualify
+from shoal._support.classes import find_class, find_global, is_routine, qualify
 from shoal._support.dtensors import is_sharded, local_part
 from shoal._support.generators import GENERATORS, read_generator, write_generator
 from shoal._support.tensors import find_trained_device
@@ -47,7 +47,7 @@ from shoal._support.torch_internals import STATE_METADATA, storage_handle_of
 from shoal.distributed.transfer.serialization import DTYPES
 from shoal.errors import UsageError
 from shoal.fleet.script.advice import advise
-from shoal.fleet.state.pickles import PLAIN, dump_plain, list_contents, load_plain
+from shoal.fleet.state.pickles import PLAIN, dump_plain, list_contents, list_reducers, load_plain
 from shoal.fleet.state.wrapper_names import WrapperNames
 
 _log = logging.getLogger(__name__)
@@ -409,7 +409,7 @@ class _Encoder:
         is_live = any(value is each for each in codec.live)
         if is_live or (self._refers and isinstance(value, Optimizer | functools.partial)):
             return _refer_to(value)
-        if inspect.isroutine(value) or isinstance(value, type | _MissingFunction):
+        if is_routine(value) or isinstance(value, type | _MissingFunction):
             return self._encode_function(value)
         if isinstance(value, _CONTAINERS) and not _has_hidden_state(kind):
             return self._encode_container(value)
@@ -504,6 +504,8 @@ class _Encoder:
         copies = self._copies
 
         class Pickler(pickle.Pickler):
+            dispatch_table = list_reducers()
+
             def persistent_id(self, obj: Any) -> int | None:
                 if type(obj) in PLAIN:
                     return None
@@ -779,7 +781,7 @@ class _Decoder:
 def _refer_to(value: Any) -> dict[str, Any]:
     if inspect.ismethod(value):
         return node("reference", f"method {qualify(value)}")
-    if inspect.isroutine(value) or isinstance(value, type | _MissingFunction):
+    if is_routine(value) or isinstance(value, type | _MissingFunction):
         return node("reference", f"function {qualify(value)}")
     return node("reference", "object")
 

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import ast
 import copyreg
-import inspect
 import io
+import itertools
 import pickle
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import NoneType
 from typing import Any, NoReturn
 
 import numpy as np
 from torch import Tensor
 
-from shoal._support.classes import qualify
+from shoal._support.classes import is_routine, qualify
 
 PLAIN = frozenset({NoneType, bool, int, float, str, bytes})
 
@@ -45,6 +46,16 @@ def load_plain(data: bytes) -> Any:
     return _PlainUnpickler(io.BytesIO(data)).load()
 
 
+def list_reducers() -> dict[type, Callable[[Any], Any]]:
+    """Return a pickler's ``dispatch_table``. It adds ``itertools.count``, which Python cannot pickle."""
+    return {itertools.count: _reduce_count, **copyreg.dispatch_table}
+
+
+def _reduce_count(counter: object) -> tuple[type, tuple[Any, ...]]:
+    arguments = repr(counter).removeprefix("count(").removesuffix(")")
+    return itertools.count, ast.literal_eval(f"({arguments},)")
+
+
 def list_contents(root: Any, enclosing_sets: tuple[int, ...] = ()) -> list[Any]:
     """Return the plain values and arrays in a picklable value. Equal values give equal lists."""
     contents: list[Any] = []
@@ -56,7 +67,7 @@ def list_contents(root: Any, enclosing_sets: tuple[int, ...] = ()) -> list[Any]:
             contents.append(value)
         elif isinstance(value, np.number) and value.itemsize <= 8:
             pending.append(value.item())
-        elif isinstance(value, type) or inspect.isroutine(value):
+        elif isinstance(value, type) or is_routine(value):
             contents.append(qualify(value))
         elif isinstance(value, set | frozenset):
             if id(value) not in enclosing_sets:
@@ -75,6 +86,6 @@ def _list_members(value: Any) -> list[Any]:
     if isinstance(value, dict):
         items = list(dict.items(value))
         return sorted(items, key=lambda item: repr(item[0]) if type(item[0]) in PLAIN else "")
-    reduce = copyreg.dispatch_table.get(type(value))
+    reduce = list_reducers().get(type(value))
     reduced = reduce(value) if reduce else value.__reduce_ex__(4)
     return [list(part) if isinstance(part, Iterator) else part for part in reduced]
