@@ -1,6 +1,8 @@
 # Every target installs what it needs into .venv.
 # .python-version names 3.14, because the tests need Ray, which has no build for 3.15.
-PYTHON ?= python$(shell cat .python-version)
+# Without 3.14, everything else runs on python3.
+PREFERRED_PYTHON := python$(shell cat .python-version)
+PYTHON ?= $(shell $(PREFERRED_PYTHON) --version >/dev/null 2>&1 && echo $(PREFERRED_PYTHON) || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -61,10 +63,9 @@ test-frameworks-core: install $(EXTRA_LIBRARIES:%=$(VENV)/%/site-packages)
 		$(BIN)/python -m pytest tests/_support/test_private_names.py tests/fleet/state/test_bitsandbytes.py \
 		-k "trl or omegaconf or bitsandbytes"
 
-# Each tool pins its own libraries. pip has the CPU build of the torch that Axolotl needs.
+# Each tool pins its own libraries.
 $(VENV)/tool-%/.installed: tests/tools/requirements-%.txt pyproject.toml | $(STAMP)
 	$(BIN)/python -m venv --without-pip $(@D)
-	$(BIN)/python -m pip --python $(@D)/bin/python install --quiet --no-compile --no-deps $$(grep '^torch==' $<)
 	$(BIN)/uv pip install --quiet --python $(@D) --requirement $< --editable '.[transformers]'
 	touch $@
 
@@ -87,8 +88,8 @@ test-versions: install
 OLDEST_VENV := $(VENV)/oldest-transformers
 test-oldest: install
 	$(BIN)/python -m venv --without-pip $(OLDEST_VENV)
-	$(BIN)/python -m pip --python $(OLDEST_VENV)/bin/python install --quiet --no-compile --no-deps --constraint constraints.txt torch
-	$(BIN)/uv pip install --quiet --python $(OLDEST_VENV) transformers==5.6.0 accelerate==1.11.0 \
+	$(BIN)/uv pip install --quiet --python $(OLDEST_VENV) $$(grep '^torch==' constraints.txt) \
+		transformers==5.6.0 accelerate==1.11.0 \
 		--editable '.[transformers,report]' pytest pytest-timeout pytest-xdist hypothesis
 	$(OLDEST_VENV)/bin/python -m pytest tests/integrations/test_transformers.py \
 		-m "not processes" -k "not stream and not all_workers and not survives"
@@ -101,32 +102,17 @@ INTERPRETER_TESTS := tests/_support/test_heap.py tests/_support/test_rank_reads.
 	tests/fleet/optim/test_optimizer_state.py::test_a_kept_gradient_is_not_overwritten \
 	tests/launcher/test_setup_files.py tests/study/test_fingerprints.py \
 	tests/workloads/test_study_workload.py
-# These cover the code that uses torch's private names.
-PRIVATE_NAME_TESTS := tests/_support/test_private_names.py tests/_support/test_torch_internals.py \
-	tests/fleet/state/test_side_effects.py \
-	tests/integrations/test_shard_saves.py tests/sharding/test_parity.py tests/sharding/test_checkpoint_files.py
-NEWEST_TORCH ?= 2.16.0
-NEWEST_VENV := $(VENV)/newest-python
-CONDA_PYTHON := $(VENV)/python3.14/bin/python3.14
-NEWEST_PYTHON ?= $(shell python3.14 --version >/dev/null 2>&1 && echo python3.14 || echo $(CONDA_PYTHON))
+NEWEST_VENV := $(VENV)/python3.15
 
-$(CONDA_PYTHON): | $(STAMP)
-	micromamba create -q -y -p $(CURDIR)/$(VENV)/python3.14 -c conda-forge python=3.14 >/dev/null
-
-# The tests of wandb are left out, because this environment does not have it.
-test-newest-python: install $(filter $(CONDA_PYTHON),$(NEWEST_PYTHON))
-	test -x $(NEWEST_VENV)/bin/python || $(NEWEST_PYTHON) -m venv $(NEWEST_VENV)
-	grep -v '^torch==' constraints.txt > $(NEWEST_VENV)/constraints.txt
-	$(BIN)/uv pip install --quiet --constraint $(NEWEST_VENV)/constraints.txt --python $(NEWEST_VENV) \
-		torch==$(NEWEST_TORCH) torchdata \
-		--editable '.[report,examples,study,transformers]' pytest pytest-timeout pytest-xdist hypothesis lightning
-	$(NEWEST_VENV)/bin/python -m pytest $(INTERPRETER_TESTS) $(PRIVATE_NAME_TESTS) -k "not wandb"
+test-newest-python: install
+	$(MAKE) test VENV=$(NEWEST_VENV) PYTHON=python3.15
+	$(NEWEST_VENV)/bin/python -m pytest -n 2 --dist loadfile $(INTERPRETER_TESTS)
 
 test-gpu: install
 	$(BIN)/python -m pytest -m gpu tests/gpu --tb=short
 
 # torch's CUDA build, on a stand-in for CUDA and NCCL that needs g++. Each version takes about 6 GB.
-CUDA_TORCH ?= $(NEWEST_TORCH)
+CUDA_TORCH ?= $(shell sed -n 's/^torch==//p' constraints.txt)
 CUDA_VENV := $(VENV)/cuda-$(CUDA_TORCH)
 CUDA_PYTEST := $(CUDA_VENV)/bin/python -m tests.cuda.stand_in --gpus 4 python -m pytest
 .PHONY: test-cuda test-cuda-core
@@ -244,16 +230,15 @@ bench: install $(VENV)/trl/site-packages
 	$(INSTALL) --python $(VENV) --editable '.[bench,lightning,transformers]'
 	$(MAKE) bench-whole-job
 	$(BIN)/python -m benchmarks resize
-	PYTHONPATH=$(CURDIR)/tests/startup:$(CURDIR)/$(VENV)/trl/site-packages \
-		$(BIN)/python -m benchmarks elastic
+	PYTHONPATH=$(CURDIR)/$(VENV)/trl/site-packages $(BIN)/python -m benchmarks elastic
 	$(BIN)/python -m benchmarks study
 	$(BIN)/python -m benchmarks sync
 	$(BIN)/python -m benchmarks recipes
 	$(BIN)/python -m benchmarks adapters
-	$(BIN)/python -m benchmarks goodput
+	$(BIN)/python -m benchmarks goodput --rows torchrun,ray
 
 docs: install
-	PYTHONPATH=tests/startup $(BIN)/python docs/generate.py
+	$(BIN)/python docs/generate.py
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 # CI's suites do not import the files of the release check, so collecting all tests shows that they load.

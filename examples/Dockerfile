@@ -1,7 +1,7 @@
 # The image for kubernetes.yaml and kubeflow.yaml. This file has not been built or run.
 # With your train.py in the root of the repository, run there:
 #   docker build --file examples/Dockerfile --tag your-image .
-FROM python:3.11-slim
+FROM python:3.15-slim
 
 # torch.compile builds its kernels with a C compiler on GPUs, and with a C++ compiler on CPUs.
 RUN apt-get update \

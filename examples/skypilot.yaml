@@ -25,7 +25,7 @@ envs:
 
 setup: |
   pip install uv
-  uv venv --allow-existing --python 3.11 ~/shoal-env
+  uv venv --allow-existing --python 3.15 ~/shoal-env
   uv pip install --python ~/shoal-env './shoal[bucket,report]'
 
 run: |

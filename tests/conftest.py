@@ -103,6 +103,11 @@ def freeze_heap():
     gc.freeze()
 
 
+def pytest_unconfigure():
+    """nanobind, which torch uses, would print every uncollected object as a leak."""
+    gc.unfreeze()
+
+
 @pytest.fixture(autouse=True)
 def freeze_late_imports():
     """Do the same for a library that a test has imported."""

@@ -16,16 +16,13 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: debian:12
+      image: python:3.14-bookworm
       # The tests create network namespaces, and their orphans must be reaped.
       options: --privileged --init --shm-size 4g
-    env:
-      # PyPI's torch is a CUDA build of several GB.
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - run: >-
           apt-get update &&
-          apt-get install --yes bzip2 ca-certificates curl g++ git make openssl procps python3-venv
+          apt-get install --yes bzip2 ca-certificates curl g++ git make openssl procps
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # One test installs shoal from a clone.

@@ -9,7 +9,9 @@ which has no quorum and no fault tolerance. A Leader round sends half as many by
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
 
 from benchmarks.launch import have_workers_succeeded, shoal_run
@@ -27,7 +29,11 @@ NAMES = {
 
 
 def rows(out: Path, *, quick: bool) -> list[Row]:
-    return [row(out, size, peer, pairs=6 if quick else 30) for size in SIZES for peer in PEERS]
+    peers = PEERS
+    if find_spec("torchft") is None:
+        print("torchft is not installed, so its rows are left out.", file=sys.stderr)
+        peers = [peer for peer in PEERS if not peer.startswith("torchft")]
+    return [row(out, size, peer, pairs=6 if quick else 30) for size in SIZES for peer in peers]
 
 
 def row(out: Path, size: str, peer: str, *, pairs: int) -> Row:

@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def run(*command, cwd, exit_code=0, **variables):
-    environment = os.environ | {"PYTHONPATH": str(ROOT / "tests" / "startup"), **variables}
+    environment = os.environ | {"PYTHONPATH": "", **variables}
     done = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True)
     assert done.returncode == exit_code, done.stdout + done.stderr
     return done.stdout
@@ -24,9 +24,9 @@ def pin(package):
     return f"{package}=={version(package).partition('+')[0]}"
 
 
-def create_venv(venv, *requirements):
+def create_venv(venv, *requirements, python=sys.executable):
     """Create an environment with torch: that of the tests, unless ``requirements`` names another."""
-    run(sys.executable, "-m", "venv", venv, cwd=ROOT)
+    run(python, "-m", "venv", venv, cwd=ROOT)
     pip_install(venv, *requirements or [pin("torch")])
 
 

@@ -140,6 +140,6 @@ class Launch:
 def build_environment(inherited: Mapping[str, str]) -> dict[str, str]:
     defaults = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0", "WANDB_MODE": "offline"}
     environment = {**defaults, **dict.fromkeys(PRIVATE, "1"), **inherited}
-    # That directory lets torchvision import beside a CPU build of torch.
+    # That directory installs the kernels of the stand-in for CUDA.
     paths = [inherited.get("PYTHONPATH"), str(Path(__file__).parents[1] / "startup")]
     return environment | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}

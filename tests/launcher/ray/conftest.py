@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+from importlib.util import find_spec
 
 import pytest
 
@@ -18,6 +19,8 @@ def pytest_pyfunc_call(pyfuncitem):
         with open("/proc/net/route") as routes:
             assert not routes.readlines()[1:], socket.if_nameindex()
         return None
+    if find_spec("ray") is None:
+        report_missing("Ray is not installed. It has no build for Python 3.15.")
     temporary = pyfuncitem.funcargs["tmp_path"] / "isolated"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider"]
     # Ray leaves files and processes to the garbage collector.

@@ -16,8 +16,7 @@ TOOLS = {"lightning": "lightning_tool.py", "transformers": "trainer_tool.py"}
 
 
 @pytest.mark.parametrize("framework", TOOLS)
-def test_a_tool_on_two_nodes_leaves_its_files_after_a_kill(tmp_path, monkeypatch, framework):
-    monkeypatch.setenv("PYTHONPATH", str(TESTS / "startup"))
+def test_a_tool_on_two_nodes_leaves_its_files_after_a_kill(tmp_path, framework):
     tool = TESTS / "check" / TOOLS[framework]
     options = ["--adapt", framework, "--workers=2:2"]
     local = tmp_path / "local"
