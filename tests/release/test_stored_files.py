@@ -6,6 +6,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from torch.torch_version import TorchVersion
 
 import shoal
 from shoal.reproduce.jobs import JobPool
@@ -288,7 +289,9 @@ def test_simulation_gives_the_same_result():
 
 
 @pytest.mark.slow
-def test_interrupted_simulation_resumes(caplog):
+def test_interrupted_simulation_resumes(caplog, monkeypatch):
+    # Under another torch a simulation starts again, because it may not continue with the same bits.
+    monkeypatch.setattr("torch.__version__", TorchVersion("2.13.0+cpu"))
     unpack("simulation", "0.4.0")
     assert_matches(scenarios.simulate(), load_result("simulation", "0.4.0"))
     assert "after 304 samples" in caplog.text

@@ -1,5 +1,6 @@
 """Studies survive library upgrades and refuse a changed workload."""
 
+import hashlib
 import importlib.util
 import linecache
 import sys
@@ -14,6 +15,7 @@ from shoal.study.design import draw_trials
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin, open_study
 from shoal.workloads.fingerprint import describe_code, versioned
+from tests.study import kinds_of_classes
 from tests.study.test_run import spec
 
 LIBRARY = """
@@ -180,3 +182,45 @@ def test_changed_augmentation_is_refused(install, tmp_path):
     assert begin(directory, same, confirm_seeds=0).resolved.is_lazy
     with pytest.raises(UsageError, match="the workload's data"):
         begin(directory, changed, confirm_seeds=0)
+
+
+# As shoal 0.7.0 described them on Python 3.11.
+RELEASED_DIGESTS = {
+    "Kind": "eaf9424969c82296",
+    "Config": "10a477b265b988e6",
+    "OwnRepr": "2e1d12e75174a01b",
+    "Frozen": "96962dc0f6ce7c6b",
+    "FrozenSlots": "ad0b60fd0f7255a6",
+    "Pair": "087ea37b68dd91df",
+    "Options": "189813031a55dc0b",
+    "Sized": "46f1f72bd3923eab",
+    "Abstract": "f4a136c8fa03d9c3",
+    "Net": "d5ff4756f8cb5d81",
+    "make_all": "fcaa86d19c13fd3e",
+}
+
+
+@pytest.mark.parametrize("name", RELEASED_DIGESTS)
+def test_a_class_is_described_alike_by_every_python(name):
+    text = describe_code(getattr(kinds_of_classes, name))
+    assert hashlib.sha256(text.encode()).hexdigest()[:16] == RELEASED_DIGESTS[name]
+
+
+def test_a_study_that_a_release_began_on_this_python_resumes(monkeypatch):
+    data = torch.ones(256, 2), torch.zeros(256, dtype=torch.long)
+
+    class Model(torch.nn.Linear):
+        size: int
+
+    workload = Workload(
+        name="own", model=lambda: Model(2, 2), loss=cross_entropy, train=data, val=data
+    )
+    with monkeypatch.context() as released:
+        released.setattr(
+            "shoal.workloads.generated_methods.list_members", lambda k: vars(k).values()
+        )
+        recorded = replace(workload).fingerprint
+    assert recorded not in (workload.fingerprint, workload.legacy_fingerprint)
+    study = replace(spec(), workload=workload, recorded_fingerprint=recorded)
+    assert study.matches_workload(workload)
+    assert not study.matches_workload(replace(workload, name="other"))

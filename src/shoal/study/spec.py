@@ -20,7 +20,7 @@ from shoal.study.studied_script import StudiedScript
 from shoal.trials.curve_spec import SCHEDULE_PARAMETERS, SCRIPT, CurveSpec
 from shoal.trials.records import Budget, Goal, SearchKey, hardest
 from shoal.workloads.load import load_workload
-from shoal.workloads.workload import LAZY_PREFIX, Workload
+from shoal.workloads.workload import LAZY_PREFIX, Workload, list_earlier_fingerprints
 
 __all__ = ["FORMAT", "StudySpec", "canonical_json"]
 
@@ -193,7 +193,7 @@ class StudySpec:
             return True
         if self.migrated_fingerprint is not None:
             return self.migrated_fingerprint == workload.fingerprint
-        return self.recorded_fingerprint == workload.legacy_fingerprint
+        return self.recorded_fingerprint in list_earlier_fingerprints(workload)
 
     def with_fingerprint(self, recorded: str) -> StudySpec:
         """Return a copy that derives trial addresses from an older fingerprint of its workload."""

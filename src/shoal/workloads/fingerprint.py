@@ -1,7 +1,7 @@
 """Describe a workload's code as text, for hashing into its fingerprint.
 
 The user's code is described by its source, shoal's by an explicit version, and installed packages
-by name. Upgrading a library therefore does not invalidate a study.
+by name. Upgrading a library or Python therefore does not invalidate a study.
 
 ``fingerprint_v1.json`` holds the text that stands for version 1 of each of shoal's components. It
 is the text that shoal 0.1.0 hashed, so trial addresses stay the same. Never edit it.
@@ -35,6 +35,8 @@ from torch import Tensor
 from shoal._support.classes import is_routine
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import LossBase
+from shoal.workloads import generated_methods
+from shoal.workloads.generated_methods import ClassWithoutSlots, GeneratedCode
 from shoal.workloads.metrics import SetMetric, WeightedMean, is_torchmetric
 
 _DOCSTRINGS = {
@@ -66,7 +68,7 @@ def versioned[Code](name: str, *, version: int, **settings: object) -> Callable[
     return decorate
 
 
-def describe_code(code: object, *, legacy: bool = False) -> str:
+def describe_code(code: object, *, legacy: bool = False, raw: bool = False) -> str:
     """Describe a callable and the values, functions and classes that it uses.
 
     The description follows closures, globals in the user's modules, ``functools.partial``
@@ -74,9 +76,10 @@ def describe_code(code: object, *, legacy: bool = False) -> str:
     Code without readable source is described by its name.
 
     With ``legacy``, installed code is described by its source and config objects are skipped, as
-    in shoal 0.1.0.
+    in shoal 0.1.0. With ``raw``, the methods that Python adds to a class count as this interpreter
+    has made them, as in shoal 0.7.0 and earlier.
     """
-    walker = _CodeWalker(legacy)
+    walker = _CodeWalker(legacy, raw)
     lines = list(walker.describe(code))
     # A queue instead of recursion: call chains in a project can be arbitrarily deep.
     while walker.pending:
@@ -85,9 +88,10 @@ def describe_code(code: object, *, legacy: bool = False) -> str:
 
 
 class _CodeWalker:
-    def __init__(self, legacy: bool) -> None:
+    def __init__(self, legacy: bool, raw: bool) -> None:
         self.pending: deque[object] = deque()
         self._legacy = legacy
+        self._raw = raw
         self._seen: set[int | str] = set()
         self._configs: list[object] = []
 
@@ -96,6 +100,10 @@ class _CodeWalker:
         self._seen.add(_identity(code))
         if component := _component_of(code):
             yield from self._describe_component(component)
+        elif isinstance(code, GeneratedCode):
+            yield code.line
+        elif isinstance(code, ClassWithoutSlots):
+            yield from self.describe(code.kind)
         elif isinstance(code, partial):
             bound = cast("partial[Any]", code)
             yield from self.describe(bound.func)
@@ -112,7 +120,7 @@ class _CodeWalker:
         else:
             yield from _strip_comments(source)
             if _package_of(code) != "torch":
-                yield from self._describe_values(_used_by(code))
+                yield from self._describe_values(_used_by(code, raw=self._raw))
             if not self._legacy:
                 yield from self._describe_values(_bound_to(code))
 
@@ -262,13 +270,13 @@ def _strip_comments(text: str) -> list[str]:
     return [line.rstrip() for line in lines if line.strip()]
 
 
-def _used_by(thing: object) -> dict[str, object]:
+def _used_by(thing: object, *, raw: bool) -> dict[str, object]:
     """Collect the closure values, globals and base classes that a function or class uses."""
     module = getattr(thing, "__module__", None) or ""
     found: dict[str, object] = {}
     parts: list[object] = [thing]
     if inspect.isclass(thing):
-        parts = list(vars(thing).values())
+        parts = list(vars(thing).values()) if raw else generated_methods.list_members(thing)
         found = {base.__name__: base for base in thing.__mro__[1:] if _is_user_code(base, module)}
     for part in parts:
         function = getattr(part, "__func__", getattr(part, "fget", part))
@@ -277,7 +285,10 @@ def _used_by(thing: object) -> dict[str, object]:
         names = _names(function.__code__)
         around = _imported_by(function.__code__, module) | function.__globals__
         found |= _resolve_names(names, around, module)
-        found |= _closure_of(function)
+        if raw or not generated_methods.is_generated(function):
+            found |= _closure_of(function)
+    if inspect.isclass(thing) and not raw:
+        found |= generated_methods.describe_closures(thing)
     return found
 
 
@@ -337,7 +348,7 @@ def _is_code(value: object) -> bool:
     return (
         inspect.isfunction(value)
         or inspect.isclass(value)
-        or isinstance(value, partial | _Component)
+        or isinstance(value, partial | _Component | GeneratedCode | ClassWithoutSlots)
     )
 
 

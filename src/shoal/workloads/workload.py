@@ -379,8 +379,8 @@ class Workload:
         """The fingerprint of shoal 0.1.0, which also hashed the source of installed packages."""
         return self._hash(legacy=True)
 
-    def _hash(self, *, legacy: bool) -> str:
-        describe = partial(describe_code, legacy=legacy)
+    def _hash(self, *, legacy: bool, raw: bool = False) -> str:
+        describe = partial(describe_code, legacy=legacy, raw=raw)
         digest = hashlib.sha256()
         for part in [self.name, *_describe_model(self.build(0), self.model, describe)]:
             digest.update(part.encode() + b"\0")
@@ -600,6 +600,12 @@ def materialize(data: Split | MapDataset, name: str = "data") -> Split:
             f"shape: {reason}. Pass (x, y) tensors or a map-style dataset, and set "
             "workload.collate if shapes vary."
         ) from error
+
+
+def list_earlier_fingerprints(workload: Workload) -> Iterator[str]:
+    """Yield the other fingerprints that a release may have recorded for a workload."""
+    yield workload.legacy_fingerprint
+    yield workload._hash(legacy=False, raw=True)
 
 
 def _describe_model(
