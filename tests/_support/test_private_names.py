@@ -28,7 +28,7 @@ LISTED = CHECKED | set(" ".join(private_names.UNCHECKED.values()).split())
 # Keys and suffixes in shoal's own data.
 OWN_STRINGS = {"_nonfinite", "_rebuilt", "_steps", "_total", "_step"}
 OWN_STRINGS |= {"_internal_study_name", "_internal_trial_id"}
-OWN_STRINGS |= {"_has_tensor_output", "_has_eval_loss", "_in_memory"}
+OWN_STRINGS |= {"_has_tensor_output", "_has_eval_loss", "_in_memory", "_dflt_"}
 # What precedes the private attributes of shoal's own objects that another module defines.
 OWN_OBJECT = re.compile(
     r"(self|super\(\)|[Ff]leet|step|session|strategy|trainer|_loop|_worker_state)\.$"

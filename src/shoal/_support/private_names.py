@@ -25,12 +25,13 @@ _log = logging.getLogger(__name__)
 
 TESTED_VERSIONS = {
     "accelerate": "1.16",
+    "datasets": "5.3",
     "lightning": "2.6",
     "omegaconf": "2.4",
     "pytorch_lightning": "2.6",
     "safetensors": "0.8",
     "tensorboardX": "2.6",
-    "torch": "2.14",
+    "torch": "2.16",
     "torchdata": "0.11",
     "torchmetrics": "1.9",
     "transformers": "5.27",
@@ -178,6 +179,7 @@ STATEFUL_LOADER = PrivateNames(
         ":_StatefulMultiProcessingDataLoaderIter": "_next_data _shutdown_workers",
     },
 )
+HUGGING_FACE_STREAM = PrivateNames("datasets", {":IterableDataset": "_starting_state_dict"})
 METRICS = PrivateNames(
     "torchmetrics",
     {":Metric": "_computed _defaults _is_synced _reductions _to_sync _update_count"},

@@ -140,6 +140,11 @@ def name_of_group(group: object) -> str:
     return _attribute("_world")(torch.distributed.distributed_c10d).pg_names[group]
 
 
+def is_group_registered(group: object) -> bool:
+    """Return whether ``torch.distributed`` has finished creating a process group, and still knows it."""
+    return group in _attribute("_world")(torch.distributed.distributed_c10d).pg_names
+
+
 def set_group_ranks(group: object, ranks: dict[int, int]) -> None:
     """Set the mapping from the default group's ranks to those in ``group``."""
     _attribute("_world")(torch.distributed.distributed_c10d).pg_group_ranks[group] = ranks

@@ -24,7 +24,7 @@ import pickle
 import time
 import zlib
 from collections import deque
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -34,6 +34,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from shoal._support import private_names
 from shoal._support.torch_internals import iterator_of, stop_loader_processes, tree_map_only
 from shoal._support.trees import CHECKSUM_VERSION, attributes_of, checksum
 from shoal._support.worker_env import worker_env
@@ -385,17 +386,23 @@ def repeat_passes(stream: Stream, passes: list[StreamPosition], *, seed: int) ->
             return
 
 
+def _prepare_rewind(stream: Any) -> Callable[[], object]:
+    """Return a function that undoes a later ``load_state_dict`` of the stream."""
+    if not type(stream).__module__.startswith("datasets."):
+        return partial(stream.load_state_dict, copy.deepcopy(stream.state_dict()))
+    # A Hugging Face stream reports its last iteration's state, and has no state for its start.
+    private_names.HUGGING_FACE_STREAM.check()
+    return partial(setattr, stream, "_starting_state_dict", None)
+
+
 def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> StreamWindow:
     """Open a stream at a bookmark, or raise UsageError if it now has other samples before that."""
     stream, epoch = source.settings.dataset, bookmark["epoch"]
     version = _checksum_version(source, bookmark)
     open_stream = partial(StreamWindow, source, seed=seed, epoch=epoch, version=version)
-    initial = None
-    if bookmark["saved"] and version:  # only checksums show that a state is exact
-        if _is_stateful(stream):
-            # A Hugging Face stream reports its last iteration's state, and restarts with an empty one.
-            is_hugging_face = type(stream).__module__.startswith("datasets.")
-            initial = {} if is_hugging_face else copy.deepcopy(stream.state_dict())
+    has_state = bookmark["saved"] and version  # only checksums show that a state is exact
+    rewind = _prepare_rewind(stream) if has_state and _is_stateful(stream) else lambda: None
+    if has_state:
         try:
             window = open_stream(saved=bookmark["saved"])
             if window.reaches(bookmark):
@@ -409,13 +416,11 @@ def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> Strea
             reason,
             bookmark["offset"],
         )
-        if initial is not None:
-            stream.load_state_dict(initial)
+        rewind()
     window = open_stream()
     if not window.reaches(bookmark):
         window.close()
-        if initial is not None:
-            stream.load_state_dict(initial)
+        rewind()
         note = ""
         if epoch and source.settings.persistent_workers:
             note = (

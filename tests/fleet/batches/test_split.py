@@ -13,7 +13,7 @@ import shoal
 from shoal.testing.threads import Ended, ThreadScript, ThreadWorld, run_workers
 from tests.printed import list_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 X = torch.randn(46, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 # Each has four workers, of which the joiners start later.

@@ -16,7 +16,7 @@ from tests.fleet.fake_session import commit, make_session
 from tests.fleet.scaling_oracle import impose
 from tests.fleet.small_fleet import classes, classifier, train
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 WARNING = "the learning rate does not follow it"
 SCRIPT = """

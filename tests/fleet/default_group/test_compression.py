@@ -16,7 +16,7 @@ from shoal.sync import AllReduce
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.default_group.launching import run_ranks
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 HOOKS = {

@@ -25,7 +25,7 @@ from tests.fleet.growth_oracle import X, Y, make_loader, make_model, read_weight
 from tests.fleet.scaling_oracle import impose, run_resized
 from tests.printed import list_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 STOP = ThreadScript(leaves={0: 2, 1: 2})
 

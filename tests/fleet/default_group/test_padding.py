@@ -16,7 +16,7 @@ from tests.fleet.default_group.test_samplers import X, make_model, survivors
 from tests.fleet.scaling_oracle import impose
 from tests.printed import list_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 RANKS, BATCH, EPOCHS = 3, 4, 3
 HELD_OUT = range(37)

@@ -16,7 +16,7 @@ from shoal.fleet.state.progress import TrainingProgress
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.printed import list_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 SAMPLES = range(47)
 X = torch.randn(47, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

@@ -20,7 +20,7 @@ from tests.printed import list_warnings
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet"),
+    pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet"),
 ]
 
 

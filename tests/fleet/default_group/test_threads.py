@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:.*torch.distributed.nn.functional:FutureWarning"),
     # run_workers ends a thread with an exception, which can reach a loop that is being discarded.
-    pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet"),
+    pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet"),
 ]
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -303,6 +303,14 @@ def test_a_sharded_model_is_refused():
     fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
     with pytest.raises(shoal.UsageError, match="sharded with FSDP"):
         start(None, model)
+
+
+def test_the_group_can_be_created_while_a_sharded_model_exists():
+    model = make_model()
+    fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
+    dist.destroy_process_group()
+    shoal.init_process_group()
+    assert dist.get_world_size() == 1 and dist.group.WORLD._device_types == [torch.device("cpu")]
 
 
 def list_ddp_batches(samples, ranks):

@@ -29,7 +29,7 @@ from tests.fleet.scaling_oracle import (
 )
 from tests.printed import list_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from tests.fleet.growth_oracle import X, Y, make_decay, make_loader, make_model,
 from tests.fleet.scaling_oracle import OPTIMIZERS, impose, run_resized, train_plain
 from tests.printed import list_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ import shoal
 from shoal.sync import LocalSGD
 from shoal.testing.threads import ThreadScript, run_workers
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 LOADER = DataLoader(torch.randn(8, 4, generator=torch.Generator().manual_seed(0)), 2)
 STYLES = ["loss.backward", "fleet.backward"]

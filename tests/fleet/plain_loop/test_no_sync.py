@@ -18,7 +18,7 @@ from shoal.sync import AllReduce
 from shoal.testing.threads import Ended, ThreadScript, ThreadWorld, run_workers
 from tests.printed import count_printed
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 X = torch.randn(46, 4, generator=torch.Generator().manual_seed(0))
 

@@ -33,7 +33,7 @@ def build():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+@pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 @pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.ci_cases("kill and join")
 def test_code_after_an_unchecked_step_takes_effect_once(script):
@@ -86,7 +86,7 @@ class CenteredLoss(nn.Module):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+@pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 @pytest.mark.parametrize("script", [*SCRIPTS.values(), ThreadScript(kills={1: 2})])
 @pytest.mark.ci_cases("script2")
 def test_an_aborted_forward_pass_leaves_a_registered_module_unchanged(script):

@@ -20,7 +20,7 @@ from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.default_group.launching import launch, run_ranks
 from tests.printed import count_printed
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 X = torch.randn(42, 4, generator=torch.Generator().manual_seed(0))
 SCRIPTS = {

@@ -13,7 +13,7 @@ from shoal.testing.threads import ThreadScript, run_workers
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet"),
+    pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet"),
 ]
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))

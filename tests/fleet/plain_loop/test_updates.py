@@ -17,7 +17,7 @@ from tests.examples.test_guides import find_blocks, run_example, select_side
 from tests.fleet.default_group.launching import launch
 from tests.printed import count_printed
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 TOKENS = torch.randn(50, 2, 5, generator=torch.Generator().manual_seed(0))
 

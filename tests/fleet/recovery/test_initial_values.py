@@ -6,7 +6,7 @@ import torch
 import shoal
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 
 def train(world, steps=6, joins_first=False, **options):

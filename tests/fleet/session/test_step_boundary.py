@@ -7,7 +7,7 @@ import torch.distributed as dist
 import shoal
 from shoal.testing.threads import Ended, ThreadScript, ThreadWorld, run_workers
 
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 

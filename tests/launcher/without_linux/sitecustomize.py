@@ -77,6 +77,7 @@ class System(ModuleType):
 
 
 sys.addaudithook(audit)
+del sys.platform  # Python would read it from the module, without the property.
 sys.__class__ = System
 for name in ("stat", "readlink", "statvfs"):
     setattr(os, name, hiding_paths(getattr(os, name)))

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from shoal._support.torch_internals import (
     create_work_from_future,
+    is_group_registered,
     list_composable_modules,
     name_of_group,
 )
@@ -94,6 +95,8 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     @property
     def _device_types(self) -> list[torch.device]:  # pyright: ignore[reportIncompatibleVariableOverride]
         """torch's functions for sharded state dicts ask for these. The group has no backends of its own."""
+        if not is_group_registered(self):  # torch 2.16 would attach a recorder to those backends.
+            return []
         return [torch.device("cpu")] if self.replica_size > 1 or list_composable_modules() else []
 
     def barrier(self, opts: Any = None) -> Any:
