@@ -11,7 +11,6 @@ import subprocess
 import sys
 import textwrap
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -320,14 +319,10 @@ def test_loader_processes_die_with_a_killed_training_process() -> None:
         assert run.stdout is not None
         pids = [int(pid) for pid in run.stdout.readline().split()]
         assert len(pids) == 2
-        ends = {os.pidfd_open(pid): pid for pid in pids}
         run.kill()
-        started = time.monotonic()
-        while ends and time.monotonic() - started < 4:  # torch's own watchdog looks every 5 s
-            for descriptor in select.select(list(ends), [], [], 0.5)[0]:
-                os.close(descriptor)
-                del ends[descriptor]
-    assert not ends
+        # The output ends when the loader's processes, which share it, have exited.
+        ended, _, _ = select.select([run.stdout], [], [], 4)  # torch's own watchdog looks every 5 s
+        assert ended and run.stdout.read() == ""
 
 
 def first_item(number: int) -> None:

@@ -13,7 +13,7 @@ import os, pathlib, signal, torch, shoal
 from shoal._support.limits import available_cpus
 from shoal.distributed.transfer.shm import boot_identity
 
-assert not hasattr(os, "pidfd_open") and not boot_identity() and available_cpus()
+assert not hasattr(os, "eventfd") and not boot_identity() and available_cpus()
 killed = pathlib.Path("killed")
 is_replacement = killed.exists()
 model = torch.nn.Linear(2, 1)

@@ -235,9 +235,9 @@ def read_history():
     }
 
 
-def assert_same_result(found, expected):
+def assert_same_result(found, expected, *, tolerance=1e-5):
     """Compare the totals, and the ranks that both runs had. The texts in ``values`` must be equal."""
     assert_matches(found["totals"], expected["totals"], "totals")
     for rank, (own, other) in enumerate(zip(found["ranks"], expected["ranks"], strict=False)):
         assert own.get("values") == other.get("values"), f"The values of rank {rank} differ."
-        assert_matches(own, other, f"rank {rank}")
+        assert_matches(own, other, f"rank {rank}", tolerance=tolerance)

@@ -51,7 +51,10 @@ def assert_resumes(release, name, **changes):
     result = stored_runs.resume(release, name, **changes)
     # A run that ignored its checkpoint would end with the same result.
     assert result["first_step"] == RESULTS[release][name]["first_step"]
-    stored_runs.assert_same_result(result, RESULTS[release][name])
+    # This run's weights grow to 31, which amplifies rounding. With the recording's torch 2.13 they are
+    # exact, with its unvectorized kernels they differ by 3e-4, and with torch 2.16 by 2e-3.
+    tolerance = 5e-3 if name == "sync_eamsgd" else 1e-5
+    stored_runs.assert_same_result(result, RESULTS[release][name], tolerance=tolerance)
 
 
 @pytest.mark.processes

@@ -322,7 +322,7 @@ def _read_idx(folder: str, root: Path, holdout: int = 5000) -> Splits:
             raw = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
             shape = np.frombuffer(raw, ">u4", raw[3], offset=4)
             return path, torch.tensor(
-                np.frombuffer(raw, "u1", offset=4 + shape.nbytes).reshape(shape)
+                np.frombuffer(raw, "u1", offset=4 + shape.nbytes).reshape(shape.tolist())
             )
 
     def read_split(name: str) -> tuple[Tensor, Tensor]:

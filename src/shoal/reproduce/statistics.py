@@ -71,9 +71,11 @@ def estimate_censored_shift(before: Array, after: Array) -> list[float]:
         return [-math.inf, math.inf]
 
     def find_lower_end(start: Array, end: Array) -> float:
-        highest = np.where(np.isnan(start), np.inf, start)
-        lowest = np.where(np.isnan(end), np.nanmax(end), end)
-        return float(np.sort(np.subtract.outer(lowest, highest), axis=None)[rejected - 1])
+        # Without the annotations, pyright searches NumPy's overloads for many minutes.
+        highest: Array = np.where(np.isnan(start), np.inf, start)
+        lowest: Array = np.where(np.isnan(end), np.nanmax(end), end)
+        shifts: Array = lowest[:, None] - highest
+        return float(np.sort(shifts, axis=None)[rejected - 1])
 
     return [find_lower_end(before, after), -find_lower_end(after, before)]
 

@@ -35,7 +35,7 @@ _FROZEN_ERROR = GeneratedCode("class FrozenInstanceError(AttributeError): pass")
 
 def list_members(kind: type) -> list[object]:
     """Return the members of a class whose names and closures count in its fingerprint."""
-    omitted = set(_LATER_METHODS)
+    omitted = set[str](_LATER_METHODS)
     if _has_generated(kind, "__repr__"):
         omitted.add("__repr__")
     return [member for name, member in vars(kind).items() if name not in omitted]

@@ -699,7 +699,7 @@ def test_joiner_on_another_device_type_is_rejected(fleet: Fleet, ours: str, thei
     fleet.open()
     fleet.until_width(workers[0], 2)
     with pytest.raises(ChildFailed, match=f"UsageError: .* on {theirs} .* fleet trains on {ours}"):
-        fleet.start(until=10**6, device=theirs).result(60)
+        fleet.start(until=10**6, device=theirs, has_gpus=theirs == "cuda").result(60)
     fleet.until_width(workers[0], 2, beyond=fleet.commits(workers[0]) + 20)
     assert fleet.changes(workers[0]) == []
     assert [result["failures"] for result in fleet.finish(*workers)] == [0, 0]

@@ -24,6 +24,7 @@ class Stream:
 
     def __init__(self, *_: Any, priority: int = 0) -> None:
         self.device = torch.device("cuda", _current.index)
+        self.stream_id, self.device_index, self.device_type = id(self), _current.index, 1
         self.has_collectives = False
         self.followed: list[Any] = []
 
