@@ -55,6 +55,7 @@ def test_a_full_disk_does_not_stop_the_training(patched, tmp_path, caplog):
     assert list_steps(tmp_path) == [0, 1, 2, 3]
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_process_still_logs(patched, tmp_path):
     with SummaryWriter(str(tmp_path)) as writer:
         writer.add_scalar("loss", 1.0, 0)

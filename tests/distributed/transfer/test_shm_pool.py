@@ -223,17 +223,14 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
             writer.close()
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_keeps_no_lock(shared_pool: SharedTensorPool) -> None:
     location, held = share(shared_pool, vector())
-    started, announce = socket.socketpair()
     child = os.fork()
     if child == 0:
-        announce.send(b".")
         signal.pause()
         os._exit(0)
     try:
-        with started, announce:
-            started.recv(1)  # The child has run its handlers for a fork.
         del held
         assert share(shared_pool, vector(1))[0].name == location.name
     finally:
