@@ -21,7 +21,7 @@ install: $(STAMP)
 
 # uv links the files of all environments to one cache, so they share torch's several GB.
 $(STAMP): pyproject.toml constraints.txt .python-version
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python -c 'import sys; assert sys.version_info >= (3, 14)' 2>/dev/null || $(PYTHON) -m venv --clear $(VENV)
 	$(BIN)/python -m pip install --quiet --constraint constraints.txt uv
 	$(INSTALL) --python $(VENV) --editable '.[report,examples,study,dev]'
 	touch $@
@@ -177,7 +177,7 @@ HUGGING_FACE_CELLS := trainer_peft or trl_sft or accelerate
 read_torch_version = $(shell sed -n 's/^torch==//p' tests/install/requirements-$(1).txt)
 .PHONY: $(RELEASE_PARTS:%=release-%)
 
-release-check: install
+release-check:
 	.ci/setup $(MAKE) --keep-going --jobs=1 $(PARTS:%=release-%)
 
 $(LONG_PARTS:%=release-%): release-%: install
@@ -205,7 +205,8 @@ release-kubernetes: test-kubernetes
 
 # No round of new seeds starts after MINUTES.
 MINUTES ?= 60
-nightly: install
+nightly:
+	.ci/setup $(MAKE) install
 	.ci/setup $(BIN)/python -m tests.nightly $(MINUTES)
 
 # The branch coverage of CI's tests, in all of their processes. COVERED names the targets to measure.

@@ -44,10 +44,38 @@ for x in fleet.batches(DataLoader(data, num_workers=1)):
 """
 
 
+DEFAULT_CONTEXT = """
+import os, subprocess, time, torch, shoal
+from torch.utils.data import DataLoader
+
+if __name__ == "__main__":
+    model = torch.nn.Linear(1, 1)
+    fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.01))
+    data = range(10_000)
+    ended = iter(DataLoader(data, num_workers=1))
+    next(ended)
+    (loader,) = ended._workers
+    loader.terminate()
+    loader.join(20)
+    assert loader.exitcode == 0
+
+    validation = iter(DataLoader(data, num_workers=1))
+    for x in fleet.batches(DataLoader([torch.zeros(1)] * 10_000)):
+        if fleet.step_count == 3:
+            command = f"kill -s SIGNAL -- {os.getppid()} -{os.getpid()}"
+            subprocess.run(["bash", "-c", command], start_new_session=True)
+        for _ in range(10):
+            next(validation)
+        fleet.backward(model(x).mean())
+        fleet.step()
+"""
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("name", ["TERM", pytest.param("USR2", marks=pytest.mark.release_check)])
-def test_loader_processes_last_until_their_worker_has_left(tmp_path, name):
-    (tmp_path / "train.py").write_text(SCRIPT.replace("SIGNAL", name))
+@pytest.mark.parametrize("script", [SCRIPT, DEFAULT_CONTEXT], ids=["fork", "default"])
+def test_loader_processes_last_until_their_worker_has_left(tmp_path, name, script):
+    (tmp_path / "train.py").write_text(script.replace("SIGNAL", name))
     run_dir = tmp_path / "run"
     arguments = ["run", "--no-report", f"--run-dir={run_dir}", str(tmp_path / "train.py")]
     with WorkerProcesses(tmp_path) as herd:

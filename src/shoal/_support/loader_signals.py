@@ -9,6 +9,7 @@ SIGURG, which other processes ignore by default.
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
 import os
 import signal
 import threading
@@ -35,7 +36,9 @@ def obey_only_parents_sigterm() -> None:
     """Call this in a fork, before it starts threads. It does nothing without :func:`patch_terminate`."""
     if not _is_terminate_patched() or signal.getsignal(signal.SIGTERM) is _ignore:
         return
-    parent = os.getppid()
+    # Under a fork server, the process that has asked for this one is not its parent.
+    requester = multiprocessing.parent_process()
+    parent = requester.pid if requester else os.getppid()
 
     def wait() -> None:  # A thread, because the main one may be stuck outside Python.
         while signal.sigwaitinfo([signal.SIGURG]).si_pid != parent:
@@ -44,6 +47,11 @@ def obey_only_parents_sigterm() -> None:
 
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])
     threading.Thread(target=wait, name="shoal-terminate", daemon=True).start()
+    ignore_scheduler_signals()
+
+
+def ignore_scheduler_signals() -> None:
+    """Outlast SIGTERM, SIGUSR1 and SIGUSR2. A fork of this process obeys SIGTERM again."""
     signal.signal(signal.SIGTERM, _ignore)
     signal.siginterrupt(signal.SIGTERM, False)
     for signum in (signal.SIGUSR1, signal.SIGUSR2):  # Schedulers send these too.

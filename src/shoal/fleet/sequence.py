@@ -51,7 +51,9 @@ def _bind_name(name: str, _pid: int) -> int | None:
                 return None
             raise UsageError(
                 "Two processes of one worker called shoal, as with torch.multiprocessing.spawn. `shoal run` "
-                "starts the workers itself: call the spawned function directly, and pass --workers."
+                "starts the workers itself: call the spawned function directly, and pass --workers. If "
+                "the second one is a DataLoader's, it has imported the script again: put the script's "
+                'code under `if __name__ == "__main__":`.'
             ) from None
         return holder.detach()
 

@@ -118,12 +118,21 @@ def test_a_partial_returns_with_its_arguments(codec):
     assert restore(functools.partial(pow, 2), codec)(3) == 8
 
 
-@pytest.mark.parametrize("arguments", [(), (5,), (5, -2), (0.5, 0.25), (2**70,)])
+@pytest.mark.parametrize(
+    "arguments", [(), (5,), (5, -2), (0.5, 0.25), (2**70,), (np.int64(3),), (0, np.float64(0.5))]
+)
 def test_a_counter_continues(arguments):
     counter = itertools.count(*arguments)
     next(counter)
     restored = restore(Box(counter)).content
     assert [next(restored), next(restored)] == [next(counter), next(counter)]
+
+
+def test_a_cycle_that_python_3_11_has_pickled_is_named():
+    pickled = b"\x80\x02citertools\ncycle\n]K\x01a\x85R]\x89\x86b."
+    state = {**node("pickle", []), PICKLE: torch.tensor(list(pickled), dtype=torch.uint8)}
+    with pytest.raises(UsageError, match=r"holds an itertools\.cycle"):
+        CODEC.decode(state)
 
 
 @pytest.mark.parametrize("make", [itertools.count, lambda n: functools.partial(pow, n)])

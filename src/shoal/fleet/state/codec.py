@@ -840,10 +840,21 @@ def _decode_random(kind: str, text: str) -> Any:
     return generator
 
 
+_ITERATORS_WITH_STATE = ("chain", "cycle")
+
+
 def _unpickle(data: Tensor, tensors: list[Tensor]) -> Any:
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, pid: int) -> Tensor:
             return tensors[pid]
+
+        def find_class(self, module: str, name: str) -> Any:
+            if module == "itertools" and name in _ITERATORS_WITH_STATE:
+                raise UsageError(
+                    f"The checkpoint holds an itertools.{name}, which Python 3.14 and later cannot "
+                    "unpickle. Finish this run with the versions of Python and shoal that began it."
+                )
+            return super().find_class(module, name)
 
     return Unpickler(io.BytesIO(data.numpy().data)).load()
 

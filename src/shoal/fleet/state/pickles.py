@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import ast
 import copyreg
+import gc
 import io
 import itertools
 import pickle
@@ -52,8 +52,13 @@ def list_reducers() -> dict[type, Callable[[Any], Any]]:
 
 
 def _reduce_count(counter: object) -> tuple[type, tuple[Any, ...]]:
-    arguments = repr(counter).removeprefix("count(").removesuffix(")")
-    return itertools.count, ast.literal_eval(f"({arguments},)")
+    start_and_step = tuple(
+        each for each in gc.get_referents(counter) if each is not itertools.count
+    )
+    if len(start_and_step) == 2:
+        return itertools.count, start_and_step
+    # A counter of small integers with a step of 1 has no object for its next value.
+    return itertools.count, (int(repr(counter).removeprefix("count(").removesuffix(")")),)
 
 
 def list_contents(root: Any, enclosing_sets: tuple[int, ...] = ()) -> list[Any]:

@@ -55,4 +55,4 @@ class WholeModel:
         pass
 
 
-type Replica = "WholeModel | ShardedModel"
+type Replica = WholeModel | ShardedModel

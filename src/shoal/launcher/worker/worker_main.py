@@ -12,6 +12,7 @@ import builtins
 import contextlib
 import gc
 import io
+import multiprocessing
 import os
 import sys
 import traceback
@@ -69,7 +70,7 @@ _ACCELERATE_STATE = Patch(
     purpose="Accelerate would take `LOCAL_RANK` for a sign of torchrun, and open its own process group.",
 )
 _LOADER_SIGNALS = Patch(
-    "The signal handlers of every forked `DataLoader` process",
+    "The signal handlers of every forked `DataLoader` process, and of the fork server of `multiprocessing`",
     active="Under `shoal run`",
     purpose="They ignore a scheduler's `SIGTERM`, `SIGUSR1` and `SIGUSR2`, so that their worker can "
     "finish its step and leave.",
@@ -163,6 +164,7 @@ def protect_loader_processes(_package: object) -> None:
 
     loader_signals.patch_terminate()
     _LOADER_SIGNALS.set(module, "_set_worker_signal_handlers", protect_and_set_handlers)
+    multiprocessing.set_forkserver_preload(["shoal.launcher.worker.loader_server", "__main__"])
 
 
 def expected_exit_code(error: BaseException) -> int | None:

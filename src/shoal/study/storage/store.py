@@ -35,7 +35,7 @@ from shoal.study.directory import list_numbered
 if TYPE_CHECKING:
     import duckdb
 
-type Connection = "duckdb.DuckDBPyConnection"
+type Connection = duckdb.DuckDBPyConnection
 
 _TRIES = 10
 _BLOCK = 1 << 20
