@@ -68,7 +68,7 @@ class PassThroughDataParallel(DistributedDataParallel):
     """A wrapper around the fleet's model, or a part of it."""
 
     # In torch 2.16 this is a property that sets up torch's reducer, which shoal does not have.
-    require_manual_backward_finalization: bool = False
+    require_manual_backward_finalization: bool = False  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         syncs = self.require_backward_grad_sync

@@ -129,7 +129,7 @@ def choose_budgets(summaries: Sequence[SearchSummary], count: int = 4) -> dict[U
     found: dict[Unit, list[int]] = {}
     for unit in ("steps", "samples"):
         sizes = np.array([s.key.global_batch if unit == "samples" else 1 for s in reached])
-        low = min(sizes * [s.steps for s in reached])
+        low = min(sizes * np.array([s.steps for s in reached]))
         # Stop where the shortest search ends, so every batch size has data.
         high = max(min(sizes * [s.end for s in reached]), low + 1)
         found[unit] = sorted({round(value) for value in np.geomspace(low, high, count)})
