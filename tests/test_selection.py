@@ -62,7 +62,7 @@ def test_a_command_runs_each_suite():
     # test_simulated_gpu.py runs `make test-gpu`, and nightly.py starts pytest itself.
     elsewhere = {"gpu", "nightly"}
     assert set(re.findall(r"--suite ([\w-]+)", commands)) == set(selection.SUITES) - elsewhere
-    assert "-m tests.nightly" in MAKEFILE.partition("\nnightly: ")[2].splitlines()[1]
+    assert "-m tests.nightly" in MAKEFILE.partition("\nnightly:")[2].partition("\n\n")[0]
     assert (ROOT / ".ci/run").read_text().endswith(" make ci\n")
     for suite in ("slow", "long-training"):
         assert f"--suite {suite} {nightly.CAMPAIGN}" in commands
