@@ -66,7 +66,8 @@ test-frameworks-core: install $(EXTRA_LIBRARIES:%=$(VENV)/%/site-packages)
 # Each tool pins its own libraries.
 $(VENV)/tool-%/.installed: tests/tools/requirements-%.txt pyproject.toml | $(STAMP)
 	$(BIN)/python -m venv --without-pip $(@D)
-	$(BIN)/uv pip install --quiet --python $(@D) --requirement $< --editable '.[transformers]'
+	$(BIN)/uv pip install --quiet --python $(@D) --requirement $< --override tests/tools/overrides.txt \
+		--editable '.[transformers]'
 	touch $@
 
 # TOOLS selects tools by name, as `pytest -k` does. The tests need unshare and nsenter.

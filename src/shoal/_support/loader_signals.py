@@ -9,7 +9,6 @@ SIGURG, which other processes ignore by default.
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
 import signal
 import threading
@@ -36,6 +35,8 @@ def obey_only_parents_sigterm() -> None:
     """Call this in a fork, before it starts threads. It does nothing without :func:`patch_terminate`."""
     if not _is_terminate_patched() or signal.getsignal(signal.SIGTERM) is _ignore:
         return
+    import multiprocessing
+
     # Under a fork server, the process that has asked for this one is not its parent.
     requester = multiprocessing.parent_process()
     parent = requester.pid if requester else os.getppid()

@@ -12,7 +12,6 @@ import builtins
 import contextlib
 import gc
 import io
-import multiprocessing
 import os
 import sys
 import traceback
@@ -164,6 +163,8 @@ def protect_loader_processes(_package: object) -> None:
 
     loader_signals.patch_terminate()
     _LOADER_SIGNALS.set(module, "_set_worker_signal_handlers", protect_and_set_handlers)
+    import multiprocessing  # Its import records ``__main__``, which must be the script by then.
+
     multiprocessing.set_forkserver_preload(["shoal.launcher.worker.loader_server", "__main__"])
 
 
