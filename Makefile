@@ -63,11 +63,10 @@ test-frameworks-core: install $(EXTRA_LIBRARIES:%=$(VENV)/%/site-packages)
 		$(BIN)/python -m pytest tests/_support/test_private_names.py tests/fleet/state/test_bitsandbytes.py \
 		-k "trl or omegaconf or bitsandbytes"
 
-# Each tool pins its own libraries.
+# Each tool pins its own libraries, and some of those do not work after Python 3.12.
 $(VENV)/tool-%/.installed: tests/tools/requirements-%.txt pyproject.toml | $(STAMP)
-	$(BIN)/python -m venv --without-pip $(@D)
-	$(BIN)/uv pip install --quiet --python $(@D) --requirement $< --override tests/tools/overrides.txt \
-		--editable '.[transformers]'
+	python3.12 -m venv --clear --without-pip $(@D)
+	$(BIN)/uv pip install --quiet --python $(@D) --requirement $< --editable '.[transformers]'
 	touch $@
 
 # TOOLS selects tools by name, as `pytest -k` does. The tests need unshare and nsenter.

@@ -52,7 +52,7 @@ def same(a: object, b: object) -> bool:
     if isinstance(a, dict):
         return list(a) == list(b) and all(same(a[k], b[k]) for k in a)
     if isinstance(a, (list, tuple)):
-        return len(a) == len(b) and all(map(same, a, b, strict=True))
+        return len(a) == len(b) and all(map(same, a, b))
     return a == b
 
 

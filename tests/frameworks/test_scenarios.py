@@ -200,9 +200,9 @@ def test_cell(tmp_path_factory, server, run_undisturbed, framework, mode, event)
     is_idle = event is Event.GROW and count_idle_workers(job, 3)
     expected = ["1 of 3 workers are idle"] if is_idle else []
     warnings = list_warnings(job)
-    assert len(warnings) == len(expected) and all(
-        map(str.__contains__, warnings, expected, strict=True)
-    ), warnings
+    assert len(warnings) == len(expected) and all(map(str.__contains__, warnings, expected)), (
+        warnings
+    )
 
 
 def test_a_variable_replaces_an_option_of_accelerate_launch(tmp_path):

@@ -86,7 +86,7 @@ def is_running(pid):
     """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError, ProcessLookupError:
+    except (FileNotFoundError, ProcessLookupError):
         return False
 
 
@@ -164,7 +164,7 @@ class Run:
         def at_work():
             try:
                 members = {m["name"]: m for m in self.control("status")["members"]}
-            except UsageError, OSError:
+            except (UsageError, OSError):
                 return False  # not listening yet
             return all(members.get(name, {}).get("commits", 0) > 0 for name in names)
 

@@ -215,7 +215,7 @@ def test_unneeded_worker_never_joins(run):
     def is_between():
         try:
             (w0,) = one.control("status")["members"]
-        except UsageError, OSError, ValueError:
+        except (UsageError, OSError, ValueError):
             return False  # not listening yet
         return (w0.get("phase"), w0.get("epoch")) == ("user", 2)
 

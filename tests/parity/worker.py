@@ -99,12 +99,7 @@ def compare_with_reference(case, dataset, result, *, ddp):
         dist.all_gather_object(indices, indices[0])
     assert np.bincount(np.concatenate(indices)).tolist() == [case.epochs] * len(dataset)
     assert not all(
-        map(
-            torch.equal,
-            result.model.parameters(),
-            case.make_model(seed=0).parameters(),
-            strict=True,
-        )
+        map(torch.equal, result.model.parameters(), case.make_model(seed=0).parameters())
     )
     reference = train_reference(case, dataset, result.steps, ddp=ddp)
     # shoal updates BatchNorm statistics once per step, and a plain loop once per micro-batch.

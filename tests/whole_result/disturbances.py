@@ -190,7 +190,7 @@ class DisturbedRun:
     def _has_exited(pid: int) -> bool:
         try:
             return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-        except FileNotFoundError, ProcessLookupError:
+        except (FileNotFoundError, ProcessLookupError):
             return True
 
     def _forget(self, pids: set[int]) -> None:

@@ -76,7 +76,7 @@ def read_limit():
     try:
         with open(os.path.join(os.environ[DIRECTORY_VARIABLE], LIMIT_FILE)) as file:
             return json.load(file)
-    except KeyError, FileNotFoundError:
+    except (KeyError, FileNotFoundError):
         return None
 
 

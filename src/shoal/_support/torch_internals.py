@@ -34,7 +34,7 @@ def _find(name: str, fallback: Any = None) -> Any:
     """Return the object with this dotted name, or ``fallback``, or a class that cannot be called."""
     try:
         return pkgutil.resolve_name(name)
-    except AttributeError, ImportError:
+    except (AttributeError, ImportError):
         if fallback is not None:
             return fallback
         return type("Missing", (), {"__new__": lambda *_, **__: _refuse(name)})
@@ -359,7 +359,7 @@ class _CppWarnings:
     def hidden(self) -> Iterator[None]:
         try:
             level = ctypes.c_int.in_dll(ctypes.CDLL("libc10.so"), "FLAGS_caffe2_log_level")
-        except OSError, ValueError:  # A build that logs through glog keeps its warnings.
+        except (OSError, ValueError):  # A build that logs through glog keeps its warnings.
             level = ctypes.c_int()
         with self._lock:
             if not self._threads:

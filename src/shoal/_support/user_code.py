@@ -92,7 +92,7 @@ def wrap_user_errors(what: str, *, but: type[Exception] = ShoalError) -> Iterato
     """
     try:
         yield
-    except ShoalError, but:
+    except (ShoalError, but):
         raise
     except Exception as error:
         message = " ".join(str(error).split())

@@ -37,5 +37,5 @@ def _complete(saved: Any, own: Any) -> Any:
         is_same = states_equal(CODEC.encode(items), CODEC.encode({k: own.get(k) for k in own}))
         return own if is_same else items
     if type(saved) in (list, tuple) and isinstance(own, list | tuple) and len(saved) == len(own):
-        return type(saved)(map(_complete, saved, own, strict=False))
+        return type(saved)(map(_complete, saved, own))
     return saved

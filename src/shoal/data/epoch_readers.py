@@ -546,7 +546,7 @@ class StreamReader(EpochReader):
     def length(self) -> int | None:
         try:
             return len(self.settings.dataset)
-        except TypeError, NotImplementedError:
+        except (TypeError, NotImplementedError):
             return None
 
     def available(self, stop: int) -> int:

@@ -144,9 +144,7 @@ class EagerEngine(EngineBase):
                 before = _get_rng_states(devices)
                 copies = {name: b.clone() for name, b in model.named_buffers()}
                 torch.func.functional_call(model, copies, (x,))
-                self._uses_rng = not all(
-                    map(torch.equal, before, _get_rng_states(devices), strict=False)
-                )
+                self._uses_rng = not all(map(torch.equal, before, _get_rng_states(devices)))
         if not self._uses_rng:
             return self._task.mean_loss(model(x), y)
         with torch.random.fork_rng(devices):

@@ -85,7 +85,7 @@ def is_complete(checkpoint: Path) -> bool:
     try:
         entries = json.loads((checkpoint / MANIFEST).read_bytes())["files"].items()
         return all((checkpoint / name).stat().st_size == entry["bytes"] for name, entry in entries)
-    except OSError, ValueError, KeyError, TypeError, AttributeError:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return False
 
 
@@ -245,7 +245,7 @@ def read_control(run_dir: Path) -> dict[str, object]:
     """Return the content of ``control.json``, or nothing if it is missing or damaged."""
     try:
         return dict(json.loads((run_dir / CONTROL_FILE).read_text()))
-    except OSError, ValueError, TypeError:
+    except (OSError, ValueError, TypeError):
         return {}
 
 
@@ -311,7 +311,7 @@ def read_token(path: Path | None) -> str:
     if text.startswith("{"):
         try:
             text = str(json.loads(text)["token"])
-        except ValueError, KeyError:
+        except (ValueError, KeyError):
             raise UsageError(
                 f"--token-file {path} contains no token. Pass the run's control.json."
             ) from None

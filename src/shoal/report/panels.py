@@ -65,7 +65,7 @@ class CurveStyle:
 
 def assign_styles[KeyT](curves: Iterable[KeyT]) -> dict[KeyT, CurveStyle]:
     """Assign a style to each curve. Styles repeat after six curves."""
-    styles = itertools.cycle(map(CurveStyle, COLORS, MARKERS, strict=False))
+    styles = itertools.cycle(map(CurveStyle, COLORS, MARKERS))
     return {curve: next(styles) for curve in curves}
 
 

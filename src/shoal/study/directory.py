@@ -52,7 +52,7 @@ class StudyDirectory:
         """Read ``study.json``, or raise ``UsageError`` if it is missing or invalid."""
         try:
             content = json.loads((self.path / "study.json").read_text())
-        except FileNotFoundError, NotADirectoryError:
+        except (FileNotFoundError, NotADirectoryError):
             raise UsageError(
                 f"{self.path} has no study.json. Pass a directory written by `shoal study run`."
             ) from None
@@ -142,7 +142,7 @@ def _newest(directory: Path, stem: str) -> dict[str, object] | None:
 def _read(path: Path) -> dict[str, object] | None:
     try:
         content = json.loads(path.read_text())
-    except FileNotFoundError, ValueError:
+    except (FileNotFoundError, ValueError):
         return None
     return content if isinstance(content, dict) else None
 

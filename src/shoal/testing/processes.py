@@ -268,7 +268,7 @@ class Child:
             raise ChildFailed(f"{self.name}: timed out waiting for {awaited}{self._tail()}")
         try:
             kind, value = self._pipe.recv()
-        except EOFError, OSError:
+        except (EOFError, OSError):
             self._join(5.0)
             self._outcome = ("died", f"with exit status {self.exitcode}")
             return

@@ -31,7 +31,7 @@ def is_pair(sample: Any) -> bool:
     """Return whether :func:`stack_pairs` accepts samples like this one."""
     try:
         stack_pairs([sample])
-    except TypeError, ValueError, RuntimeError, LookupError:
+    except (TypeError, ValueError, RuntimeError, LookupError):
         return False
     return True
 

@@ -200,7 +200,7 @@ def _read_source(code: Any) -> str | None:
         if inspect.isclass(code) and _package_of(code) in ("torch", "shoal"):
             return _read_library_class(code)
         return inspect.cleandoc(inspect.getsource(code))
-    except OSError, TypeError:
+    except (OSError, TypeError):
         return None
 
 
@@ -253,7 +253,7 @@ def _strip_comments(text: str) -> list[str]:
     lines = text.splitlines()
     try:
         tokens = list(tokenize.generate_tokens(io.StringIO(text).readline))
-    except tokenize.TokenError, SyntaxError:  # A lambda's line may be an incomplete statement.
+    except (tokenize.TokenError, SyntaxError):  # A lambda's line may be an incomplete statement.
         return [line.rstrip() for line in lines]
     prose = [token for token in tokens if token.type == tokenize.COMMENT]
     code = [token for token in tokens if token.type not in (tokenize.COMMENT, tokenize.NL)]

@@ -570,7 +570,7 @@ def _list_options(function: Any) -> dict[str, Any]:
     """Return the defaults of a callable's optional arguments."""
     try:
         arguments = inspect.signature(function).parameters
-    except TypeError, ValueError:
+    except (TypeError, ValueError):
         return {}
     return {name: a.default for name, a in arguments.items() if a.default is not a.empty}
 

@@ -123,7 +123,7 @@ def test_a_users_client_sends_the_token_or_is_disconnected(headers, status):
 def test_both_ends_agree_on_an_ipv6_address():
     try:
         listen("::1").close()
-    except OSError, UsageError:
+    except (OSError, UsageError):
         pytest.skip("needs IPv6 on the loopback interface")
     with serve(host="::1") as address:
         assert request(address, "/hello", TOKEN, 30.0) == (200, "hello")

@@ -67,7 +67,7 @@ def same(a: object, b: object) -> bool:
             and all(same(a[key], b[key]) for key in a)
         )
     if isinstance(a, (list, tuple)):
-        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b, strict=True))
+        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b))
     return type(a) is type(b) and (a == b or a != a)
 
 

@@ -217,7 +217,7 @@ def test_a_copy_waits_for_a_slow_disk_only_if_the_machine_lacks_memory(
     monkeypatch.setenv("LOCAL_WORLD_SIZE", str(workers))
     state = list(torch.rand(4, 2**14))
     copies = unstage(stage(state, tmp_path))
-    assert len(writes) == in_file and all(map(torch.equal, copies, state, strict=True))
+    assert len(writes) == in_file and all(map(torch.equal, copies, state))
     assert str(tmp_path) not in Path("/proc/self/maps").read_text()
 
 

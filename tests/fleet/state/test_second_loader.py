@@ -82,7 +82,7 @@ def loop(form, second, epochs, batches, update):
         for _ in batches():
             try:
                 extra = next(iter(second) if form == "first only" else iterator)
-            except NameError, StopIteration:
+            except (NameError, StopIteration):
                 iterator = iter(second)
                 extra = next(iterator)
             update(extra)

@@ -12,7 +12,7 @@ import time
 from types import ModuleType
 
 MISSING_NAMES = {
-    os: r"P_PIDFD|pidfd_\w+|memfd_create|eventfd\w*|sched_[gs]et\w+|posix_f(advise|allocate)"
+    os: r"waitid|P_PIDFD|pidfd_\w+|memfd_create|eventfd\w*|sched_[gs]et\w+|posix_f(advise|allocate)"
     r"|O_(TMPFILE|DIRECT|PATH|NOATIME)|pipe2|fdatasync|splice|copy_file_range|getrandom|\w+xattr",
     signal: r"SIGRT\w+|SIGPWR|pidfd_\w+|sigtimedwait|sigwaitinfo",
     select: r"epoll|EPOLL\w+|POLLRDHUP",

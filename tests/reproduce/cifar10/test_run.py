@@ -486,4 +486,4 @@ def test_pooling_first_changes_no_gradient(in_bf16):
 
     expected = differentiate()
     assert isinstance(workloads.pool_before_relu(model)[1], torch.nn.MaxPool2d)
-    assert all(map(torch.equal, differentiate(), expected, strict=True))
+    assert all(map(torch.equal, differentiate(), expected))

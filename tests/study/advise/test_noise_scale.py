@@ -108,7 +108,7 @@ def test_comparing_consecutive_steps_leaves_training_unchanged(tmp_path, create)
         train(model, optimizer, 12, micro_batch=32, run_dir=tmp_path / name, **options)
         return [*model.parameters(), torch.get_rng_state()]
 
-    assert all(map(torch.equal, run("on"), run("off", noise_scale=False), strict=True))
+    assert all(map(torch.equal, run("on"), run("off", noise_scale=False)))
     assert [row["step"] for row in read_rows(tmp_path / "on") if "noise" in row] == [
         4,
         6,
@@ -180,7 +180,7 @@ def test_workers_measure_what_one_does_and_training_is_unchanged(tmp_path):
 
         return run_workers(workers, work)[0]
 
-    assert all(map(torch.equal, run("two", 2), run("off", 2, noise_scale=False), strict=True))
+    assert all(map(torch.equal, run("two", 2), run("off", 2, noise_scale=False)))
     run("one", 1)
     one, two = (build_summary(tmp_path / name, 0)["noise_scale"] for name in ("one", "two"))
     assert two["samples"] == pytest.approx(one["samples"], rel=0.01)

@@ -65,6 +65,12 @@ def wait_for_gloo(module):
     module.destroy_process_group = wait_and_destroy
 
 
+def skip_peer_check(module):
+    """Axolotl asks CUDA about its GPUs even for a run on CPUs, which fails without a driver."""
+    module.check_cuda_p2p_support = lambda: True
+
+
+after_import("axolotl.utils.environment", skip_peer_check)
 if "TORCHELASTIC_ERROR_FILE" in os.environ:  # a worker of torchrun
     after_import("torch.distributed", wait_for_gloo)
 after_import("transformers.trainer_callback", wait_at_each_step)

@@ -204,7 +204,7 @@ def _read_text(path: Path) -> Content:
 def _read_lines(path: Path) -> Content:
     try:
         return Content(Format.TEXT, path.read_text(encoding="utf-8").splitlines())
-    except UnicodeDecodeError, OSError:
+    except (UnicodeDecodeError, OSError):
         return Content(Format.BYTES, _hash([path]))
 
 

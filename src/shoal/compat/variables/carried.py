@@ -122,7 +122,7 @@ class CarriedVariables:
                 node = encoder.encode(
                     baseline, record.key, record.get(), is_content=True, limit=SMALL_BYTES
                 )
-            except NotCarried, TooLarge:
+            except (NotCarried, TooLarge):
                 continue
             self._first_contents[record] = copy_to_host(node, copy=lambda t: t.clone())
             if (

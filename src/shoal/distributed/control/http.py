@@ -108,7 +108,7 @@ class HttpRequest(BaseHTTPRequestHandler):
         self.read_into(memoryview(raw))
         try:
             body = json.loads(raw)
-        except ValueError, RecursionError:
+        except (ValueError, RecursionError):
             raise HttpError(400, "The request body is not JSON.") from None
         if not isinstance(body, dict):
             raise HttpError(400, "The request body is not a JSON object.")

@@ -189,7 +189,7 @@ class PeerRankStore(RankStore):
             while (pending := self._incoming.get(connection)) is not None:
                 try:
                     data = connection.recv(_READ_BYTES)
-                except BlockingIOError, ssl.SSLWantReadError:
+                except (BlockingIOError, ssl.SSLWantReadError):
                     break
                 except OSError:
                     data = b""
@@ -216,7 +216,7 @@ class PeerRankStore(RankStore):
         try:
             fields = request.argument.split(",")
             stamp = None if fields == ["now"] else Stamp(*map(int, fields))
-        except ValueError, TypeError:
+        except (ValueError, TypeError):
             raise HttpError(400, f"Expected a stamp, got {request.argument!r}.") from None
         self.is_in_use = True
         end = monotonic() + _LONG_POLL_SECONDS

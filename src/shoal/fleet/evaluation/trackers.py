@@ -161,7 +161,7 @@ def to_scalars(values: Mapping[str, Any], prefix: str = "") -> dict[str, float]:
             continue
         try:
             scalars[name] = float(value.item() if hasattr(value, "item") else value)
-        except TypeError, ValueError, RuntimeError:
+        except (TypeError, ValueError, RuntimeError):
             raise UsageError(
                 f"Cannot log {name!r}: this {type(value).__name__} is not a single number. Reduce it "
                 "to one, or leave it out."

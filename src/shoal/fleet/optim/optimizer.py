@@ -469,7 +469,7 @@ def _restore_field_names(loaded: Any, saved: Any) -> Any:
     if isinstance(saved, dict) and isinstance(loaded, dict):
         return {key: _restore_field_names(item, saved.get(key)) for key, item in loaded.items()}
     if isinstance(loaded, list | tuple | deque) and len(loaded) == len(saved):
-        items = map(_restore_field_names, loaded, saved, strict=False)
+        items = map(_restore_field_names, loaded, saved)
         named: Any = saved
         return named._make(items) if _is_named_tuple(saved) else type(loaded)(items)
     return loaded
@@ -484,7 +484,7 @@ def _undo_cast(loaded: Any, saved: Any) -> Any:
     if isinstance(saved, dict):
         return {k: _undo_cast(v, saved[k]) if k in saved else v for k, v in loaded.items()}
     if isinstance(saved, list | tuple | deque) and len(saved) == len(loaded):
-        items = list(map(_undo_cast, loaded, saved, strict=False))
+        items = list(map(_undo_cast, loaded, saved))
         if isinstance(saved, deque):
             return deque(items, saved.maxlen)
         return getattr(type(saved), "_make", type(saved))(items)

@@ -188,9 +188,7 @@ class LearningRates:
         self._add_new_groups()
         if not self.is_user_owned:
             groups = self._optimizer.param_groups
-            if "initial_lr" in groups[0] or any(
-                map(_is_written, groups, self._shown, strict=False)
-            ):
+            if "initial_lr" in groups[0] or any(map(_is_written, groups, self._shown)):
                 self._hand_over()
 
     def _hand_over(self) -> None:

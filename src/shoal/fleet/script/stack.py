@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import itertools
 import os
@@ -40,6 +41,8 @@ _LIBRARY_DIRECTORIES = tuple(
 )
 # torch may be a build from source, outside site-packages.
 _LIBRARY_PACKAGES = sys.stdlib_module_names | {"torch"}
+# From Python 3.13 on, `f_locals` reads and writes a function's variables directly.
+_COPIES_LOCALS = sys.version_info < (3, 13)
 _MAX_ITEMS = 256
 _MAX_DEPTH = 64
 _HOLDERS = (dict, list, tuple, nn.Module, SimpleNamespace)
@@ -130,13 +133,21 @@ class ScriptStack:
             return {name: v for name, v in scope.namespace.copy().items() if name[:2] != "__"}
         if (frame := self._find_frame(scope)) is None:
             return {}
-        return dict(frame.f_locals.items())
+        view = frame.f_locals
+        variables = {name: value for name, value in view.items() if value is not view}
+        # The copy would keep a step's tensors alive. It is also what `locals()` returns, so it is
+        # cleared only if nothing but the frame, this variable and the argument refers to it.
+        if _COPIES_LOCALS and sys.getrefcount(view) <= 3:
+            view.clear()
+        return variables
 
     def assign(self, scope: Scope, name: str, value: object) -> None:
         if scope.function is None:
             scope.namespace[name] = value
         elif (frame := self._find_frame(scope)) is not None:
             frame.f_locals[name] = value
+            if _COPIES_LOCALS:
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
     def list_values(self) -> list[Any]:
         """Return the values of all the script's variables."""

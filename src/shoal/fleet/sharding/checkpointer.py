@@ -344,7 +344,7 @@ class ShardedCheckpointer(Checkpointer):
         contribution = _Contribution(store, pending, self._layout, write, is_published, earlier)
         try:
             contribution.run(wait=wait, publish=publish)
-        except OSError, ValueError:
+        except (OSError, ValueError):
             if not is_published():  # Publishing removes the drafts of slower holders.
                 raise
         self._last_periodic = (step, pending) if is_periodic else None

@@ -24,6 +24,7 @@ import json
 import logging
 import pickle
 import random
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -391,7 +392,7 @@ class _Encoder:
             with suppress(_Unstorable):
                 return self._pickle(value)
             return self._encode_object(value)
-        except _Unstorable, _NeedsPickle, RecursionError:
+        except (_Unstorable, _NeedsPickle, RecursionError):
             self._seen = None
             if self._refers and not isinstance(value, dict):
                 return _refer_to(value)
@@ -849,10 +850,14 @@ def _unpickle(data: Tensor, tensors: list[Tensor]) -> Any:
             return tensors[pid]
 
         def find_class(self, module: str, name: str) -> Any:
-            if module == "itertools" and name in _ITERATORS_WITH_STATE:
+            if (
+                sys.version_info >= (3, 14)
+                and module == "itertools"
+                and name in _ITERATORS_WITH_STATE
+            ):
                 raise UsageError(
                     f"The checkpoint holds an itertools.{name}, which Python 3.14 and later cannot "
-                    "unpickle. Finish this run with the versions of Python and shoal that began it."
+                    "unpickle. Finish this run on Python 3.12 or 3.13."
                 )
             return super().find_class(module, name)
 

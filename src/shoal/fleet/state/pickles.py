@@ -36,7 +36,7 @@ def dump_plain(value: Any) -> bytes | None:
     pickler.fast = True  # Without a memo, the bytes do not depend on which values are identical.
     try:
         pickler.dump(value)
-    except pickle.PicklingError, ValueError, RecursionError:
+    except (pickle.PicklingError, ValueError, RecursionError):
         return None
     return file.getvalue()
 

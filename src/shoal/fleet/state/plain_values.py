@@ -273,7 +273,7 @@ def _load_items(
         old = dict(enumerate(own)) if isinstance(own, list | tuple | deque) else {}
         items = [_load(old.get(i), v, f"{path}/{i}", kept, device) for i, v in enumerate(saved)]
     if isinstance(saved, tuple):
-        if all(map(operator.is_, items, saved, strict=False)):
+        if all(map(operator.is_, items, saved)):
             return saved
         return kind._make(items) if hasattr(kind, "_make") else kind(items)
     # Releases up to 0.5 stored no class for a dict or a list.

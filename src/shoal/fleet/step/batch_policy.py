@@ -123,7 +123,7 @@ class Growing:
         _check_samples("Growing(samples)", self.samples)
         try:
             object.__setattr__(self, "doubles_at", tuple(map(float, self.doubles_at)))
-        except TypeError, ValueError:
+        except (TypeError, ValueError):
             raise UsageError(
                 f"doubles_at must be a sequence of numbers, such as (0.1, 0.3), got {self.doubles_at!r}."
             ) from None

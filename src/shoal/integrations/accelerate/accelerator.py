@@ -868,7 +868,7 @@ class Accelerator(FleetAccelerator):
                 super().load_state(input_dir, *args, **kwargs)
             self._is_fast_forwarding = self.workers is None
             self._loaded_checkpoint = Path(input_dir or Path(self.project_dir, "checkpoints"))
-        except OSError, ValueError:
+        except (OSError, ValueError):
             if self.workers is not None or not may_join_a_run():
                 raise
             self._missing_checkpoint = input_dir or self.project_dir

@@ -245,7 +245,7 @@ class RankLoaders:
                 getattr(one, "batch_sampler", None) is not None for one in first.flattened
             )
             self._epoch_calls = [EpochCalls(depth=int(has)) for has in has_batches]
-            self._samplers = [*map(self._create_samplers, columns, self._epoch_calls, strict=False)]
+            self._samplers = [*map(self._create_samplers, columns, self._epoch_calls)]
         for loader in filter(_is_map_style, first.flattened):
             for layer in list_layers(_find_index_sampler(loader)):
                 if isinstance(layer, _InjectedSampler):

@@ -76,7 +76,7 @@ def _gather_and_cut(
         if use_gather_object or not _has_only_tensors(input_data):
             return gathered[:remainder]
         return recursively_apply(lambda tensor: tensor[:remainder], gathered)
-    except IndexError, KeyError, TypeError:  # One rank's scalar has no rows.
+    except (IndexError, KeyError, TypeError):  # One rank's scalar has no rows.
         return gathered
 
 

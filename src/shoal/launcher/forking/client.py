@@ -209,6 +209,8 @@ class ChildProcess:
 
 
 def _has_exited(process: subprocess.Popen[bytes] | _Child) -> bool:
+    if not hasattr(os, "waitid"):  # macOS before Python 3.13
+        return process.poll() is not None
     return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
 

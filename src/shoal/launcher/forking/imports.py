@@ -58,7 +58,7 @@ class LeadingImports:
             for node in tree.body:
                 if not (yield from self._read_statement(node, package)):
                     return False
-        except OSError, SyntaxError, ValueError, ImportError:
+        except (OSError, SyntaxError, ValueError, ImportError):
             return False  # The worker shows the error.
         return True
 

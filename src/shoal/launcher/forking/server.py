@@ -106,7 +106,7 @@ def serve(
             with channel.makefile("rb") as file:
                 command, environment, directory, printed = pickle.load(file)
             os.chdir(directory)
-        except OSError, EOFError, pickle.UnpicklingError:
+        except (OSError, EOFError, pickle.UnpicklingError):
             os._exit(1)
     for stream, targets in zip(streams, [(1, 2), (0,)], strict=False):
         for target in targets:

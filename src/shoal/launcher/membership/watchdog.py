@@ -185,6 +185,8 @@ def is_running(pid: int | None) -> bool:
     """Return whether a child has neither exited nor been stopped. It is not reaped."""
     if pid is None:  # It waits for the fork server.
         return True
+    if not hasattr(os, "waitid"):  # macOS before Python 3.13: the watchdog finds stopped workers
+        return True
     try:
         return os.waitid(os.P_PID, pid, os.WEXITED | os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is None
     except ChildProcessError:

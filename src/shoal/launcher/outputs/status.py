@@ -114,7 +114,7 @@ def _ask_supervisor(run_dir: Path) -> dict[str, Any] | None:
             return client.call("status")
     except RequestRejected as error:
         echo(f"shoal: {error}", err=True)
-    except UsageError, OSError:
+    except (UsageError, OSError):
         pass
     return None
 

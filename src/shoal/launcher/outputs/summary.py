@@ -74,7 +74,7 @@ def check_goal(
         advice = given if "goal" in given else json.loads((run_dir / "advice.json").read_bytes())
         metric, sign, text = re.split("([<>])", advice["goal"])
         threshold = float(text)
-    except OSError, ValueError, KeyError, TypeError:
+    except (OSError, ValueError, KeyError, TypeError):
         return None
     logged = [row for path in sorted(run_dir.glob("logged/*.jsonl")) for row in read_series(path)]
     reports = list(list_reports([*events, *logged]))

@@ -5,4 +5,4 @@ from importlib.util import find_spec
 from shoal.errors import UsageError
 
 if find_spec("ray") is None:
-    raise UsageError("--ray needs Ray. On Python 3.14, run `pip install 'shoal[ray]'`.")
+    raise UsageError("--ray needs Ray. On Python 3.14 or earlier, run `pip install 'shoal[ray]'`.")

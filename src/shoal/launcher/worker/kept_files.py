@@ -265,7 +265,7 @@ def _read_record(file: Path) -> Record | None:
     """Return None also if the worker died before it made the link, or after it put the file back."""
     try:
         values = json.loads(file.read_bytes())
-    except FileNotFoundError, ValueError:
+    except (FileNotFoundError, ValueError):
         return None
     record = Record(**values | {"left": Version(*values["left"])})
     return record if record.version is None or record.version.exists else None

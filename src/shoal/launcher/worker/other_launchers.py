@@ -85,7 +85,7 @@ def find_launch(words: Sequence[str]) -> OtherLaunch | None:
     launcher, parse = _LAUNCHERS[module]
     try:
         return OtherLaunch(launcher, read_parsed_program(parse(module, arguments)))
-    except ImportError, SystemExit:  # It is in another environment, whose options may differ.
+    except (ImportError, SystemExit):  # It is in another environment, whose options may differ.
         return OtherLaunch(launcher, ())
 
 

@@ -207,7 +207,7 @@ def was_unneeded() -> bool:
         client = ControlClient(worker_env.control_address, worker_env.token)
         state = client.call("watch", {"name": name, "seen": -1})
         client.close()
-    except OSError, ShoalError:
+    except (OSError, ShoalError):
         return False
     return state.get("turned_back") is True
 

@@ -270,7 +270,7 @@ def parse_duration(text: str, option: str) -> float:
     """Parse the time of a command-line ``option`` into seconds."""
     try:
         seconds = float(text[:-1]) * SECONDS_PER_UNIT[text[-1]]
-    except ValueError, LookupError:
+    except (ValueError, LookupError):
         seconds = math.nan
     if not 0 < seconds < math.inf:
         raise UsageError(f"{option} expects a time such as 90s, 30m, 2h or 1d, got {text!r}.")

@@ -224,7 +224,7 @@ def collect_searches(
             key=key,
             trials=[row.trial for row in own],
             curves=curves,
-            outcomes=list(map(judge, own, curves, strict=False)),
+            outcomes=list(map(judge, own, curves)),
             engines=[row.engine for row in own],
             attempts=[row.attempt for row in own],
             state=state,

@@ -83,7 +83,7 @@ def load_checkpoint(directory: Path) -> SearchCheckpoint | None:
                     continue
                 facts = json.loads(metadata["facts"])
                 tensors = {name: file.get_tensor(name) for name in file.keys() if name != "_"}  # noqa: SIM118
-        except OSError, SafetensorError, ValueError, KeyError:
+        except (OSError, SafetensorError, ValueError, KeyError):
             continue
         return SearchCheckpoint(segment=number, facts=facts, tensors=tensors)
     return None

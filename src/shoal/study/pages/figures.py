@@ -612,7 +612,7 @@ def plot_saved_advice(directory: Path, study: StudyAnalysis) -> list[PageFigure]
             workers=inputs.get("workers"),
             **inputs["limits"],
         )
-    except OSError, ValueError, KeyError, TypeError, ShoalError:
+    except (OSError, ValueError, KeyError, TypeError, ShoalError):
         return []
     return [plot_advice(advice)]
 

@@ -228,7 +228,7 @@ class TrialProcess:
         try:
             self.connection.send(Command(step, evaluate, save, patience))
             report: TrialReport = self.connection.recv()
-        except EOFError, ConnectionError:
+        except (EOFError, ConnectionError):
             raise UsageError(self._explain_end(step)) from None
         if report.refusal:
             raise UsageError(report.refusal)

@@ -369,7 +369,7 @@ class TrialFleet(Fleet):
     def _wait(self) -> None:
         try:
             self._command = self._channel.recv()
-        except EOFError, ConnectionError:
+        except (EOFError, ConnectionError):
             os._exit(0)  # An exception would run the script's `finally` blocks, which may save.
         self._resumed_at = time.perf_counter()
 

@@ -77,7 +77,7 @@ class ShardImporter:
         name = f"{trials[0].row['place']:09d}.parquet"
         try:
             self._load(trials)
-        except duckdb.InvalidInputException, duckdb.ConversionException, ValueError:
+        except (duckdb.InvalidInputException, duckdb.ConversionException, ValueError):
             # Only now are the lines parsed in Python, to find the trials that are at fault.
             if not (trials := list(self._checked(trials))):
                 return

@@ -373,7 +373,7 @@ def _commit(directory: Path, manifest: CompactionManifest) -> bool:
     fresh = _write_temporary(path, json.dumps(content, indent=1))
     try:
         os.link(fresh, path)
-    except FileExistsError, FileNotFoundError:
+    except (FileExistsError, FileNotFoundError):
         return False
     finally:
         fresh.unlink(missing_ok=True)

@@ -205,7 +205,7 @@ def test_slow_worker_is_awaited_beyond_the_timeouts(steady: dict[str, Any]) -> N
 
 def test_without_a_pull_workers_are_independent_bit_for_bit(steady: dict[str, Any]) -> None:
     one, other = weights(steady["pull0"][0]), weights(steady["independent"][0])
-    assert all(map(torch.equal, one, other, strict=True))
+    assert all(map(torch.equal, one, other))
     assert not torch.equal(one[0], one[1])
 
 

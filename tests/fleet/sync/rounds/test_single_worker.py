@@ -90,7 +90,7 @@ def train_undisturbed(
 
 
 def same(one: list[torch.Tensor], other: list[torch.Tensor]) -> bool:
-    return len(one) == len(other) and all(map(torch.equal, one, other, strict=True))
+    return len(one) == len(other) and all(map(torch.equal, one, other))
 
 
 @pytest.mark.parametrize("rule", PLAIN, ids=lambda rule: rule.name)

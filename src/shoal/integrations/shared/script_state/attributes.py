@@ -166,8 +166,8 @@ class _Owner:
 
     @property
     def has_same_objects(self) -> bool:
-        present = map(self.holder.get, self.attributes, self._absent, strict=False)
-        return len(self.holder) == self._size and all(map(is_, present, self._values, strict=False))
+        present = map(self.holder.get, self.attributes, self._absent)
+        return len(self.holder) == self._size and all(map(is_, present, self._values))
 
     def find(self, name: str) -> _Attribute:
         if name not in self.attributes:
@@ -407,7 +407,7 @@ class ScriptAttributes:
                 each.snapshot.compare((each.key,), comparison)
         try:
             comparison.take([edit.value for edit in comparison.edits])
-        except NotPlain, TooLarge:
+        except (NotPlain, TooLarge):
             return []
         return comparison.edits
 

@@ -35,7 +35,7 @@ def apply_entry(attributes: ScriptAttributes, entry: dict[str, Any], found: Valu
     for key, state in entry["edits"]:
         try:
             _apply(Edit(*attributes.decode(state)), found)
-        except UsageError, LookupError, AttributeError, TypeError:
+        except (UsageError, LookupError, AttributeError, TypeError):
             found.values.pop(key, None)
             found.untracked.setdefault(key, _UNSTORABLE)
 

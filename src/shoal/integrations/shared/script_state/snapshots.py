@@ -303,7 +303,7 @@ class _ContainerSnapshot:
         first = known - count
         if self._is_dict and keys[:count] != self._keys[first:]:
             return self._write_whole(path, comparison)
-        are_same = all(map(is_, items, self._items[first:], strict=False))
+        are_same = all(map(is_, items, self._items[first:]))
         self._is_edited_inside |= comparison.updates and not are_same
         if not (are_same or self._is_dict):
             return self._write_whole(path, comparison)

@@ -32,7 +32,7 @@ def read_lease(bucket: Bucket) -> tuple[LeaseRecord, StoredObject] | None:
             item.name: values[item.name] for item in fields(LeaseRecord) if item.name in values
         }
         return LeaseRecord(**known | {"launch": values["launch"]}), found[1]
-    except ValueError, TypeError, KeyError:
+    except (ValueError, TypeError, KeyError):
         raise UsageError(
             f"{bucket.url}/{LEASE_KEY} is not a shoal lease. Delete it if no launcher is running, "
             "or choose another --run-dir."
