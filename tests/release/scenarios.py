@@ -97,7 +97,7 @@ WORKLOADS = ["digits_mlp", "digits_tiny", "fashion_cnn", "fashion_fc", "fashion_
 
 def extract(path):
     with tarfile.open(path) as archive:
-        archive.extractall()
+        archive.extractall(filter="data")
 
 
 def run_cli(*arguments):

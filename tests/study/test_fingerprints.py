@@ -206,6 +206,7 @@ def test_a_class_is_described_alike_by_every_python(name):
     assert hashlib.sha256(text.encode()).hexdigest()[:16] == RELEASED_DIGESTS[name]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations add no method to a class")
 def test_a_study_that_a_release_began_on_this_python_resumes(monkeypatch):
     data = torch.ones(256, 2), torch.zeros(256, dtype=torch.long)
 

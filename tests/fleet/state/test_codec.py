@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import sys
 import threading
 import time
 from collections import OrderedDict, defaultdict, deque
@@ -128,6 +129,7 @@ def test_a_counter_continues(arguments):
     assert [next(restored), next(restored)] == [next(counter), next(counter)]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="this Python can unpickle it")
 def test_a_cycle_that_python_3_11_has_pickled_is_named():
     pickled = b"\x80\x02citertools\ncycle\n]K\x01a\x85R]\x89\x86b."
     state = {**node("pickle", []), PICKLE: torch.tensor(list(pickled), dtype=torch.uint8)}
