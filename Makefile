@@ -21,7 +21,7 @@ install: $(STAMP)
 
 # uv links the files of all environments to one cache, so they share torch's several GB.
 $(STAMP): pyproject.toml constraints.txt .python-version
-	$(BIN)/python -c 'import sys; assert sys.version_info >= (3, 14)' 2>/dev/null || $(PYTHON) -m venv --clear $(VENV)
+	$(BIN)/python -c 'import sys; assert sys.version_info >= (3, 12)' 2>/dev/null || $(PYTHON) -m venv --clear $(VENV)
 	$(BIN)/python -m pip install --quiet --constraint constraints.txt uv
 	$(INSTALL) --python $(VENV) --editable '.[report,examples,study,dev]'
 	touch $@
