@@ -658,6 +658,17 @@ def test_trainers_that_shoal_cannot_drive_are_named(monkeypatch, caplog):
         elastic(trainer)
 
 
+def test_a_trainer_with_its_own_epoch_is_refused():
+    class EpochTrainer(Trainer):
+        def _run_epoch(self, *args, **kwargs):
+            return super()._run_epoch(*args, **kwargs)
+
+    trainer = build(None)
+    trainer.__class__ = EpochTrainer
+    with pytest.raises(shoal.UsageError, match=r"EpochTrainer, which has its own _run_epoch"):
+        elastic(trainer)
+
+
 @pytest.mark.parametrize("name", ["auto_find_batch_size", "save_on_each_node"])
 def test_unsupported_options_are_named(name):
     with pytest.raises(shoal.UsageError, match=name):

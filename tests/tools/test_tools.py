@@ -84,3 +84,16 @@ def compare_with_torchrun(job, reference, most_workers=3, *, is_whole=False):
 def test_a_disturbed_run_ends_like_torchrun(tmp_path, tool):
     jobs = Job(tmp_path / "shoal", tool), Job(tmp_path / "torchrun", tool)
     compare_with_torchrun(*jobs, is_whole=tool.name in WHOLE_RESULT)
+
+
+def test_axolotl_is_refused_where_its_own_epoch_acts(tmp_path):
+    (axolotl,) = (tool for tool in TOOLS if tool.name == "axolotl")
+    job = Job(tmp_path / "shoal", axolotl)
+    with (job.directory / "axolotl.yaml").open("a") as config:
+        config.write("balance_labels: true\n")
+    try:
+        job.start("--workers", "2", "--adapt", "transformers")
+        job.wait(exit_code=2)
+    finally:
+        job.kill()
+    assert "shoal does not support balance_labels" in job.output

@@ -7,7 +7,6 @@ nothing here imports a framework, and a setting that an older version lacks coun
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -23,6 +22,8 @@ _TRAINING_ARGUMENTS = (
     "parallelism_config",
     "save_on_each_node",
 )
+_TRAINER = "transformers.trainer.Trainer"
+_AXOLOTL_TRAINER = "axolotl.core.trainers.base.AxolotlTrainer"
 # DDP's settings that change the gradients, by the attribute of DDPStrategy that holds each.
 _DDP_HOOKS = {
     "_ddp_comm_hook": "ddp_comm_hook",
@@ -88,18 +89,26 @@ def check_training_arguments(args: Any, *, is_adapted: bool) -> Refusals:
 
 def check_trainer_loop(trainer: Any) -> Refusals:
     name = type(trainer).__name__
-    # Before the oldest version that the adapter supports, the loop had no such method.
-    run_epoch = getattr(sys.modules["transformers.trainer"].Trainer, "_run_epoch", None)
+    owners = [_qualify(kind) for kind in type(trainer).__mro__ if "_run_epoch" in vars(kind)]
     return {
         f"{name}, which regroups its batches and reuses them over several steps": (
             hasattr(trainer, "_buffered_inputs"),  # GRPO and its relatives
             "It runs without the adapter.",
         ),
+        # Axolotl's method acts only under balance_labels. A Trainer older than the adapter has none.
         f"{name}, which has its own _run_epoch()": (
-            run_epoch is None or type(trainer)._run_epoch is not run_epoch,
+            owners not in ([_TRAINER], [_AXOLOTL_TRAINER, _TRAINER]),
             "A change in training_step() or a callback would work.",
         ),
+        "balance_labels": (
+            _AXOLOTL_TRAINER in owners and getattr(trainer.args, "balance_labels", False),
+            "Remove it.",
+        ),
     }
+
+
+def _qualify(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 # Lightning

@@ -54,7 +54,13 @@ _TOTALS = (
 )
 _TRAINER_FILES = (TRAINER_STATE_NAME, TRAINING_ARGS_NAME)
 # These packages load only the model and the optimizer, which the fleet carries.
-_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.", "swift.trainers.mixin")
+_KNOWN_PACKAGES = (
+    "transformers.",
+    "trl.",
+    "sentence_transformers.",
+    "swift.trainers.mixin",
+    "axolotl.core.trainers.mixins.optimizer",
+)
 
 
 class AddedAttributes:
