@@ -176,6 +176,31 @@ def test_a_worker_that_spawns_several_workers_is_refused(tmp_path):
     assert code and "call the spawned function directly" in log, log
 
 
+UNGUARDED = """
+import torch, shoal
+from torch.utils.data import DataLoader
+torch.multiprocessing.current_process().daemon = False
+class Ones:
+    def __len__(self):
+        return 8
+    def __getitem__(self, index):
+        return torch.ones(4)
+model = torch.nn.Linear(4, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+loader = DataLoader(Ones(), 4, num_workers=1, multiprocessing_context="forkserver")
+for x in fleet.steps(loader, max_steps=2):
+    fleet.backward(model(x).mean())
+    fleet.step()
+"""
+
+
+@pytest.mark.release_check
+def test_a_loader_process_that_runs_the_script_again_asks_for_a_guard(tmp_path):
+    (tmp_path / "train.py").write_text(UNGUARDED)
+    code, log = launch(tmp_path, "--max-restarts", 0, tmp_path / "train.py")
+    assert code and """code under `if __name__ == "__main__":`""" in log, log
+
+
 KILLED_BETWEEN_EPOCHS = """
 import os, torch, shoal, torch.distributed as dist
 shoal.init_process_group()
