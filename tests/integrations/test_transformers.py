@@ -658,6 +658,7 @@ def test_trainers_that_shoal_cannot_drive_are_named(monkeypatch, caplog):
         elastic(trainer)
 
 
+@pytest.mark.release_check
 def test_a_trainer_with_its_own_epoch_is_refused():
     class EpochTrainer(Trainer):
         def _run_epoch(self, *args, **kwargs):
