@@ -82,7 +82,7 @@ TORCH_VERSIONS ?= $(shell sed -n 's/^torch==//p' tests/install/requirements-*.tx
 test-versions: install
 	set -e; for version in $(TORCH_VERSIONS); do \
 		$(BIN)/python -m pytest --suite versions tests/install -k torch-$$version; \
-		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/torch-packages $(PYTEST) --suite fast; done
+		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/torch-only/site-packages $(PYTEST) --suite fast; done
 
 # Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.
 OLDEST_VENV := $(VENV)/oldest-transformers

@@ -34,13 +34,15 @@ def name_torch(requirements):
 def venv(request):
     path = (ROOT / ".venv" / name_torch(request.param)).resolve()
     create_venv(path, "--requirement", request.param)
-    # The fast tests take only these packages from here.
+    # The fast tests take only these packages from here. A study's fingerprint knows a library by
+    # the name of its directory.
     (site_packages,) = path.glob("lib/*/site-packages")
-    shutil.rmtree(path / "torch-packages", ignore_errors=True)
-    (path / "torch-packages").mkdir()
+    links = path / "torch-only" / "site-packages"
+    shutil.rmtree(links, ignore_errors=True)
+    links.mkdir(parents=True)
     for package in site_packages.iterdir():
         if package.name.startswith(("torch", "functorch", "nvidia", "triton", "cuda")):
-            (path / "torch-packages" / package.name).symlink_to(package)
+            (links / package.name).symlink_to(package)
     return path
 
 
