@@ -85,3 +85,4 @@ def test_loader_processes_last_until_their_worker_has_left(tmp_path, name, scrip
     assert summary["workers"] == {"w0": 75}
     assert (run_dir / "checkpoints" / f"step-{summary['steps']:012d}").exists()
     assert read_events(run_dir)[-1]["has_progressed"]
+    assert "resource_tracker" not in launcher.log

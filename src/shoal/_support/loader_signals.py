@@ -21,6 +21,21 @@ _TERMINATE = Patch(
     active="Under `shoal run`, and from `shoal.init` under torchrun",
     purpose="It also sends `SIGURG`, which ends a loader process that ignores `SIGTERM`.",
 )
+_RESOURCE_TRACKER = Patch(
+    "The signals that the resource tracker of `multiprocessing` ignores",
+    active="Under `shoal run`",
+    purpose="A scheduler's `SIGUSR1` or `SIGUSR2` would end it, and leave a loader's semaphores behind.",
+)
+
+
+def protect_resource_tracker() -> None:
+    """Let the tracker outlast SIGUSR1 and SIGUSR2, as it does SIGTERM. Call this before it starts."""
+    from multiprocessing import resource_tracker
+
+    # These are blocked when it starts, and it unblocks only those of its own list.
+    if ignored := getattr(resource_tracker, "_IGNORED_SIGNALS", None):
+        blocked = (*ignored, signal.SIGUSR1, signal.SIGUSR2)
+        _RESOURCE_TRACKER.set(resource_tracker, "_IGNORED_SIGNALS", blocked)
 
 
 def patch_terminate() -> None:

@@ -320,6 +320,7 @@ UNCHECKED = {
     "`shoal check` recognizes them in stored files, and compares other names as plain values.": "_rebuild_ "
     "_forward_cache _load_from_bytes _rebuild_from_type_v2 _renderable_cache _tensor",
     "Without it, only an import in another thread is taken as finished.": "_initializing",
+    "Without it, Python warns that a signal has ended its resource tracker.": "_IGNORED_SIGNALS",
     "Older versions of transformers lack it, and then need no substitute.": "_initial_global_step",
     "It is a convention of samplers, and of no one library.": "_epoch",
 }

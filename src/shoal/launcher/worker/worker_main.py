@@ -166,6 +166,7 @@ def protect_loader_processes(_package: object) -> None:
     import multiprocessing  # Its import records ``__main__``, which must be the script by then.
 
     multiprocessing.set_forkserver_preload(["shoal.launcher.worker.loader_server", "__main__"])
+    loader_signals.protect_resource_tracker()
 
 
 def expected_exit_code(error: BaseException) -> int | None:
