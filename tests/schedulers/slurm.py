@@ -108,8 +108,9 @@ class Cluster:
 
     def check_end(self, expected):
         """Wait until the job no longer runs, and compare its state."""
-        until(lambda: self.show("JobState") not in ("RUNNING", "COMPLETING"), "the job's end")
-        assert self.show("JobState") == expected, self.show("JobState")
+        active = ("RUNNING", "SIGNALING", "COMPLETING")
+        until(lambda: self.show("JobState") not in active, "the job's end")
+        assert (state := self.show("JobState")) == expected, state
 
     def finish(self, *, restarts):
         self.training.finish()
