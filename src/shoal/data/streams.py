@@ -35,6 +35,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from shoal._support import private_names
+from shoal._support.classes import qualify
 from shoal._support.torch_internals import iterator_of, stop_loader_processes, tree_map_only
 from shoal._support.trees import CHECKSUM_VERSION, attributes_of, checksum
 from shoal._support.worker_env import worker_env
@@ -386,9 +387,13 @@ def repeat_passes(stream: Stream, passes: list[StreamPosition], *, seed: int) ->
             return
 
 
+_HUGGING_FACE_LOAD = "datasets.iterable_dataset:IterableDataset.load_state_dict"
+
+
 def _prepare_rewind(stream: Any) -> Callable[[], object]:
     """Return a function that undoes a later ``load_state_dict`` of the stream."""
-    if not type(stream).__module__.startswith("datasets."):
+    # A project may have its own package `datasets`, and a subclass its own state.
+    if qualify(stream.load_state_dict) != _HUGGING_FACE_LOAD:
         return partial(stream.load_state_dict, copy.deepcopy(stream.state_dict()))
     # A Hugging Face stream reports its last iteration's state, and has no state for its start.
     private_names.HUGGING_FACE_STREAM.check()

@@ -2,8 +2,10 @@
 
 import json
 import random
+import sys
 from contextlib import closing
 from itertools import count, islice
+from types import ModuleType
 
 import pytest
 import torch
@@ -94,6 +96,16 @@ def test_hugging_face_stream_matches_the_plain_loop(shuffled, scenario, tmp_path
 
     check_parity(make, scenario, tmp_path / "run", batch=32)
     assert ("Replaying" in caplog.text) == shuffled  # the state omits the shuffle buffer
+
+
+class CounterInADatasetsPackage(Counter):
+    __module__ = "datasets.text"
+
+
+def test_a_stream_from_the_users_own_datasets_package_resumes(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "datasets", ModuleType("datasets"))
+    monkeypatch.setattr("shoal.data.streams.STATE_EVERY_SAMPLES", 32)
+    check_parity(lambda: DataLoader(CounterInADatasetsPackage(77), 4), "resume", tmp_path)
 
 
 def test_resuming_a_stateful_stream_does_not_read_it_again(tmp_path):
