@@ -129,11 +129,21 @@ def test_a_counter_continues(arguments):
     assert [next(restored), next(restored)] == [next(counter), next(counter)]
 
 
+# As Python 3.11 has pickled them.
+STARTED_ITERATORS = {
+    "cycle": b"]K\x01a\x85R]\x89\x86b.",
+    "islice": b"(cbuiltins\niter\n](K\x01K\x02K\x03e\x85RK\x01bK\x01K\x03K\x01tRK\x01b.",
+    "accumulate": b"cbuiltins\niter\n](K\x01K\x02K\x03e\x85RK\x01bN\x86RK\x01b.",
+    "product": b"K\x01K\x02\x86K\x03\x85\x86RK\x00K\x00\x86b.",
+}
+
+
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="this Python can unpickle it")
-def test_a_cycle_that_python_3_11_has_pickled_is_named():
-    pickled = b"\x80\x02citertools\ncycle\n]K\x01a\x85R]\x89\x86b."
+@pytest.mark.parametrize("name", STARTED_ITERATORS)
+def test_an_iterator_that_python_3_11_has_pickled_is_named(name):
+    pickled = f"citertools\n{name}\n".encode() + STARTED_ITERATORS[name]
     state = {**node("pickle", []), PICKLE: torch.tensor(list(pickled), dtype=torch.uint8)}
-    with pytest.raises(UsageError, match=r"holds an itertools\.cycle"):
+    with pytest.raises(UsageError, match=rf"holds an itertools\.{name},"):
         CODEC.decode(state)
 
 

@@ -841,27 +841,28 @@ def _decode_random(kind: str, text: str) -> Any:
     return generator
 
 
-_ITERATORS_WITH_STATE = ("chain", "cycle")
-
-
 def _unpickle(data: Tensor, tensors: list[Tensor]) -> Any:
+    iterators: set[str] = set()
+
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, pid: int) -> Tensor:
             return tensors[pid]
 
         def find_class(self, module: str, name: str) -> Any:
-            if (
-                sys.version_info >= (3, 14)
-                and module == "itertools"
-                and name in _ITERATORS_WITH_STATE
-            ):
-                raise UsageError(
-                    f"The checkpoint holds an itertools.{name}, which Python 3.14 and later cannot "
-                    "unpickle. Finish this run on Python 3.12 or 3.13."
-                )
+            if module == "itertools":
+                iterators.add(f"itertools.{name}")
             return super().find_class(module, name)
 
-    return Unpickler(io.BytesIO(data.numpy().data)).load()
+    try:
+        return Unpickler(io.BytesIO(data.numpy().data)).load()
+    except pickle.UnpicklingError as error:
+        # Those that need no __setstate__ still load.
+        if iterators and sys.version_info >= (3, 14):
+            raise UsageError(
+                f"The checkpoint holds an {' and an '.join(sorted(iterators))}, which Python 3.14 "
+                "and later cannot unpickle. Finish this run on Python 3.12 or 3.13."
+            ) from error
+        raise
 
 
 def encode_array(array: np.ndarray[Any, Any]) -> Tensor | bytes:
