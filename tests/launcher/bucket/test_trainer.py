@@ -9,18 +9,19 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load
-from transformers import TrainerCallback
+from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers.training_args import OptimizerNames
 
 import shoal
 from shoal._support.bucket import Bucket
 from shoal.errors import UsageError
 from shoal.integrations.shared import file_transfer
 from shoal.integrations.transformers import elastic
-from shoal.integrations.transformers.checkpoints import limit_bucket
+from shoal.integrations.transformers.checkpoints import BestCheckpoint, limit_bucket
 from shoal.launcher.storage.bucket import mirror
 from shoal.testing.threads import ThreadScript
 from tests.faults.cluster import BucketCluster, send
-from tests.integrations.support import assert_close, survivors
+from tests.integrations.support import assert_close, die, survivors
 from tests.launcher.bucket import trainer_script
 from tests.launcher.bucket.test_mirror import create_uploader
 from tests.launcher.bucket.trainer_script import BEST_STEP, build
@@ -55,6 +56,15 @@ def list_checkpoints(bucket, prefix):
     return sorted({Path(key).parent.name for key in bucket.list(prefix) if "/checkpoint-" in key})
 
 
+def kill_the_primary_after_the_best_step(trainer, world):
+    class Kill(TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            if world.number == 0 and state.global_step == BEST_STEP + 1:
+                die(world, trainer.fleet)
+
+    trainer.add_callback(Kill())
+
+
 def test_the_best_model_outlasts_its_machine_and_reaches_a_joiner(
     new_machine, best_weight, monkeypatch
 ):
@@ -63,18 +73,62 @@ def test_the_best_model_outlasts_its_machine_and_reaches_a_joiner(
     stale = build("machine1", 12)  # An earlier run left another model under the same name.
     stale.save_model(f"machine1/checkpoint-{BEST_STEP}")
     stale.state.save_to_json(f"machine1/checkpoint-{BEST_STEP}/trainer_state.json")
-    names = iter(range(3))
 
     def run(world):
-        trainer = build(f"machine{next(names)}", 12)
-        elastic(trainer, world=world, batch_policy="constant:4").train()
+        trainer = build(f"machine{world.number}", 12)
+        kill_the_primary_after_the_best_step(trainer, world)
+        elastic(trainer, world=world, batch_policy="constant:12").train()
         return trainer.model.weight.detach()
 
-    for weight in survivors(3, run, ThreadScript(kills={0: 6}, joins={2: 9})):
+    for weight in survivors(3, run, ThreadScript(kills={0: 999}, joins={2: 15})):
         assert_close(weight, best_weight)
+    # The joiner has come too late to write its own copy, which would have the optimizer.
+    (received,) = Path("machine2/.best-model").glob("checkpoint-*")
+    assert not (received / "optimizer.pt").exists()
+
+
+def test_a_new_primary_restores_the_whole_best_checkpoint(new_machine, caplog):
+    new_machine("all")
+
+    def run(world):
+        trainer = build(f"machine{world.number}", 8, [EarlyStoppingCallback(5)])
+        kill_the_primary_after_the_best_step(trainer, world)
+        trainer.args.optim = OptimizerNames.ADAMW_TORCH
+        elastic(trainer, world=world, batch_policy="constant:12").train()
+
+    def read(output_dir):
+        directory = Path(output_dir, f"checkpoint-{BEST_STEP}")
+        state = json.loads((directory / "trainer_state.json").read_text())
+        del state["best_model_checkpoint"]  # It names this machine's directory.
+        # The other entries are each worker's own times.
+        state["log_history"] = [(row["step"], row["eval_loss"]) for row in state["log_history"]]
+        moments = torch.load(directory / "optimizer.pt")["state"]
+        assert moments
+        return sorted(os.listdir(directory)), state, torch.load(directory / "scheduler.pt"), moments
+
+    survivors(2, run, ThreadScript(kills={0: 999}))
+    assert read("machine0") == read("machine1")
+    assert "lacks the optimizer" not in caplog.text
+
+
+@pytest.mark.release_check
+def test_a_restored_checkpoint_without_its_optimizer_is_named(new_machine, caplog):
+    new_machine("second")
+    (trainer := build("first", BEST_STEP)).train()
+
+    def send(directory):
+        ignore = shutil.ignore_patterns("optimizer.pt")
+        shutil.copytree(f"first/checkpoint-{BEST_STEP}", directory, ignore=ignore)
+
+    checkpoint = BestCheckpoint(Path(f"out/checkpoint-{BEST_STEP}"), trainer.state.best_metric)
+    checkpoint.replicate(send)
+    checkpoint.adopt()
+    assert (checkpoint.path / "model.safetensors").exists()
+    assert "lacks the optimizer" in caplog.text
 
 
 @pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
+@pytest.mark.ci_cases("outside")
 def test_a_new_machine_finishes_with_the_best_model(
     new_machine, memory_url, best_weight, is_inside, caplog
 ):

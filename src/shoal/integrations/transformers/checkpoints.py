@@ -1,8 +1,8 @@
 """A Hugging Face ``Trainer``'s own checkpoints, on machines that need not share a disk.
 
 Only the primary writes them. A machine that does not see the best one writes its own copy of that
-model, so the model outlasts the primary's machine. At the end of training, a machine without it
-takes it from a worker that has it, or else from the run's bucket.
+checkpoint, which so outlasts the primary's machine. At the end of training, a machine without it
+takes all but the optimizer from a worker that has it, or else from the run's bucket.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from enum import IntEnum
 from pathlib import Path
 
 from filelock import FileLock
-from transformers.trainer import OPTIMIZER_NAME, TRAINER_STATE_NAME
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from shoal._support.bucket import Bucket, BucketError
@@ -48,7 +48,7 @@ class _Content(IntEnum):
 
 
 class BestCheckpoint:
-    """The checkpoint at ``path``, and this machine's copy of it without the optimizer.
+    """The checkpoint at ``path``, and this machine's copy of it.
 
     Args:
         metric: its best metric, which tells it from an earlier run's checkpoint of that name. None
@@ -84,6 +84,14 @@ class BestCheckpoint:
                     if is_stored:
                         bucket_files.note_copy(self.path / name, temporary)
             bucket_files.keep(self.path)
+            has_training_state = (self.path / SCHEDULER_NAME).exists()
+            if has_training_state and not (is_stored or (self.path / OPTIMIZER_NAME).exists()):
+                _log.warning(
+                    "The best checkpoint, %s, is restored from a copy that lacks the optimizer's state. "
+                    "Its model is complete. To continue from it, get %s from the earlier primary.",
+                    shorten(self.path),
+                    OPTIMIZER_NAME,
+                )
 
     def _read_stored_metrics(self) -> dict[str, float | None]:
         """Return the best metric at each complete checkpoint in the bucket, from this one on."""
@@ -162,6 +170,7 @@ class BestCheckpoint:
                 return
             tried.add(holders[0])
             names = _list_files(directory) if holders[0] == workers.name else []
+            names = [name for name in names if name != OPTIMIZER_NAME]
             pieces = pass_on(workers, read_pieces(directory, names))
             if content < best:
                 self._create_copy(lambda target, pieces=pieces: write_pieces(pieces, target))
@@ -191,9 +200,9 @@ class BestCheckpoint:
 
 
 def _list_files(directory: Path) -> list[str]:
-    """List a checkpoint without its optimizer. The state is last, and so shows that all has arrived."""
+    """List a checkpoint's files. The state is last, and so shows that all has arrived."""
     names = (os.path.relpath(path, directory) for path in directory.rglob("*") if path.is_file())
-    return sorted(set(names) - {OPTIMIZER_NAME}, key=lambda name: name == TRAINER_STATE_NAME)
+    return sorted(names, key=lambda name: name == TRAINER_STATE_NAME)
 
 
 def _list_stored(bucket: Bucket, output_dir: Path) -> dict[str, int]:

@@ -931,7 +931,8 @@ class ShoalTrainer(Trainer):
         workers, state = self._run.workers, self.state
         # This also waits for the primary's write.
         own = (state.best_global_step, state.best_metric, state.best_model_checkpoint)
-        state.best_global_step, state.best_metric, best = workers.gather(own)[0]
+        verdict, callback_states = workers.gather((own, state.stateful_callbacks))[0]
+        state.best_global_step, state.best_metric, best = verdict
         path = self._locate_checkpoint()
         if best is None or Path(best).name != path.name:
             state.best_model_checkpoint = previous
@@ -942,7 +943,13 @@ class ShoalTrainer(Trainer):
         def save(directory: Path) -> None:
             with workers.isolating(), self._as_primary():
                 self.save_model(str(directory), _internal_call=True)
-            state.save_to_json(str(directory / TRAINER_STATE_NAME))
+                if not self.args.save_only_model:
+                    self._save_optimizer_and_scheduler(str(directory))
+                    self._save_scaler(str(directory))
+                    self._save_rng_state(str(directory))
+                # Only the primary's save has updated these.
+                with patching(state, stateful_callbacks=callback_states):
+                    state.save_to_json(str(directory / TRAINER_STATE_NAME))
 
         checkpoint = BestCheckpoint(path, state.best_metric)
         if workers.is_sharded:  # No worker can write a copy by itself.
