@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from shoal._support.console import echo
 from shoal._support.processes import release_descriptors
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, UsageError
 
 if TYPE_CHECKING:
     import typer
@@ -34,6 +34,13 @@ SUBCOMMANDS = (
     "report",
     "doctor",
 )
+_EXTRA_OF_PACKAGE = {
+    "scipy": "study",
+    "duckdb": "study",
+    "matplotlib": "report",
+    "jinja2": "report",
+    "sklearn": "examples",
+}
 
 
 def application(names: Sequence[str] = SUBCOMMANDS) -> typer.Typer:
@@ -104,6 +111,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         location = f"{error.filename}: " if error.filename is not None else ""
         _print_error(f"{called}: {location}{text}")
         return 1
+    except ModuleNotFoundError as error:
+        package = (error.name or "").partition(".")[0]
+        if (extra := _EXTRA_OF_PACKAGE.get(package)) is None:
+            raise
+        _print_error(f"{called} needs {package}. Run `pip install 'shoal[{extra}]'`.")
+        return UsageError.exit_code
     except typer.Abort:
         return 1
     except Exception as error:

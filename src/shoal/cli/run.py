@@ -1051,7 +1051,7 @@ def _launch(
     from shoal.launcher.outputs.summary import to_json
 
     stream = sys.stderr if as_json else sys.stdout
-    on_finish = partial(_write_report, stream) if report else None
+    on_finish = partial(_write_report, stream, bucket_url=config.bucket_url) if report else None
     if ray is not None and config.bucket_url:
         raise UsageError("--ray needs a --run-dir that all nodes mount, not a URL.")
     if ray is None:
@@ -1098,11 +1098,12 @@ def _list_results(run_dir: Path, bucket_url: str) -> None:
         echo(f"{label.replace('_', ' ')}: {path}")
 
 
-def _write_report(stream: TextIO, run_dir: Path) -> None:
+def _write_report(stream: TextIO, run_dir: Path, *, bucket_url: str = "") -> None:
     """Write report.html. A failure here must not change the run's exit code."""
     display = LiveDisplay(stream)
+    place = bucket_url or run_dir  # The local copy of a bucket ends with its machine.
     if not all(map(find_spec, ("matplotlib", "jinja2"))):
-        commands = f"`pip install 'shoal[report]'`, then `shoal report {run_dir}`"
+        commands = f"`pip install 'shoal[report]'`, then `shoal report {place}`"
         display.print(f"shoal: For an HTML report, run {commands}.")
         return
     try:
@@ -1111,11 +1112,11 @@ def _write_report(stream: TextIO, run_dir: Path) -> None:
         write_run_report(run_dir)
         return
     except ImportError as error:
-        reason = f"{error}. Run `pip install 'shoal[report]'`, then `shoal report {run_dir}`."
+        reason = f"{error}. Run `pip install 'shoal[report]'`, then `shoal report {place}`."
     except UsageError as error:
         reason = str(error)
     except KeyboardInterrupt:
-        reason = f"interrupted. Run `shoal report {run_dir}` to write it."
+        reason = f"interrupted. Run `shoal report {place}` to write it."
     except Exception as error:
         reason = f"{type(error).__name__}: {error}"
     display.print(f"Could not write report.html: {reason}")
