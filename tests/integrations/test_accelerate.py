@@ -53,11 +53,12 @@ class Rows(GeneralTracker):
         self.rows.append(step)
 
 
-def prepare(fleet, *, accumulation=1, batch_size=4, data=DATA, **options):
+def prepare(fleet, *, accumulation=1, batch_size=4, data=DATA, scaler=None, **options):
     options |= {"cpu": True, "gradient_accumulation_steps": accumulation}
     accelerator = (
         accelerate.Accelerator(**options) if fleet is None else Accelerator(shoal=fleet, **options)
     )
+    accelerator.scaler = scaler  # Accelerate makes one only for a GPU.
     model = nn.Linear(3, 3, bias=False)
     nn.init.eye_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
@@ -129,6 +130,41 @@ def test_two_workers_divide_the_schedule_and_the_evaluation(monkeypatch):
     for result, seen in survivors(2, lambda w: train({"world": w}, data=data), ThreadScript()):
         assert_close(result, expected)
         assert seen < 0.6 * total
+
+
+def test_fp16_saves_and_resumes_the_loss_scale_as_accelerate_does():
+    def train_scaled(fleet, name, resume=None, **settings):
+        def save(event, accelerator, epoch):
+            if event == "epoch":
+                accelerator.save_state(f"{name}-{epoch}")
+
+        train(fleet, hook=save, resume=resume, scaler=torch.amp.GradScaler("cpu", **settings))
+        return torch.load(f"{name}-2/scaler.pt")
+
+    settings = {"init_scale": 8.0, "growth_factor": 4.0, "growth_interval": 4}
+    expected = train_scaled(None, "plain", **settings)
+    assert expected["scale"] > 8
+    assert train_scaled({}, "shoal", **settings) == expected
+    assert train_scaled({}, "resumed", resume=("shoal-0", 1, 0)) == expected
+    Path("shoal-0/scaler.pt").unlink()  # Up to 0.7, it was not written.
+    assert train_scaled({}, "old", resume=("shoal-0", 1, 0))["scale"] > 8
+
+
+def test_the_latest_checkpoint_gives_the_loss_scale():
+    def prepare_scaled(scale, iteration):
+        project = accelerate.utils.ProjectConfiguration(
+            "project", automatic_checkpoint_naming=True, iteration=iteration
+        )
+        scaler = torch.amp.GradScaler("cpu", init_scale=scale) if scale else None
+        return prepare({}, scaler=scaler, project_config=project)[0]
+
+    prepare_scaled(None, 9).save_state()
+    prepare_scaled(8.0, 10).save_state()
+    accelerator = prepare_scaled(2.0, 0)
+    assert accelerator.fleet.loss_scale == 2
+    accelerator.load_state()
+    assert accelerator.fleet.loss_scale == 8
+    accelerator.end_training()
 
 
 def run_after_each_epoch(workers, function):

@@ -1092,6 +1092,28 @@ def test_fp16_uses_the_fleets_loss_scale():
     )
 
 
+def test_fp16_saves_and_resumes_the_loss_scale_as_lightning_does(tmp_path):
+    def train(strategy, name, ckpt_path=None, **settings):
+        plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", **settings))
+        saving = callbacks.ModelCheckpoint(tmp_path / name, "{epoch}", save_top_k=-1)
+        options = {"plugins": [plugin], "extra": [saving], "enable_checkpointing": True}
+        trainer = fit(strategy, ckpt_path=ckpt_path, **options)
+        trainer.save_checkpoint(tmp_path / name / "after.ckpt")
+        paths = (tmp_path / name / f"{file}.ckpt" for file in ("epoch=2", "after"))
+        return [torch.load(path, weights_only=False)["MixedPrecision"] for path in paths]
+
+    settings = {"init_scale": 8.0, "growth_factor": 4.0, "growth_interval": 4}
+    expected = train("auto", "plain", **settings)
+    assert 8 < expected[0]["scale"] < 2**16
+    assert train(ShoalStrategy(), "shoal", **settings) == expected
+    assert train(ShoalStrategy(), "resumed", tmp_path / "plain/epoch=0.ckpt") == expected
+
+
+def test_a_disabled_scaler_scales_nothing():
+    plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", enabled=False))
+    assert fit(ShoalStrategy(), plugins=[plugin], max_epochs=1).strategy.fleet.loss_scale == 1
+
+
 class Manual(Regression):
     def __init__(self):
         super().__init__()

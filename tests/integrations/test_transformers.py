@@ -633,6 +633,20 @@ def test_fp16_scales_the_loss_and_skips_the_schedule_after_an_overflow():
     assert 0 < skipped == 12 - trainer.lr_scheduler.last_epoch < 12
 
 
+def test_fp16_saves_and_resumes_the_loss_scale_as_trainer_does():
+    def train_scaled(fleet, checkpoint=None, **settings):
+        trainer = build(fleet, max_steps=6, max_grad_norm=0.0)
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu", **settings)
+        trainer.train(checkpoint)
+        return torch.load(f"{trainer.args.output_dir}/checkpoint-6/scaler.pt")
+
+    settings = {"init_scale": 8.0, "growth_factor": 4.0, "growth_interval": 4}
+    expected = train_scaled(None, **settings)
+    assert (expected["scale"], expected["_growth_tracker"]) == (32, 2)
+    assert train_scaled({}, **settings) == expected
+    assert train_scaled({}, "plain/checkpoint-2") == expected
+
+
 @pytest.mark.release_check
 def test_a_second_train_is_as_in_trainer():
     trainers = train({}), train()

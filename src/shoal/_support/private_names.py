@@ -232,8 +232,8 @@ TRANSFORMERS = PrivateNames(
     {
         "integrations:WandbCallback": "_initialized",
         "trainer:Trainer": "_evaluate _globalstep_last_logged _internal_call "
-        "_load_from_checkpoint _load_optimizer_and_scheduler _maybe_log_save_evaluate _run_epoch "
-        "_save_checkpoint _save_optimizer_and_scheduler _save_rng_state _save_scaler "
+        "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _maybe_log_save_evaluate "
+        "_run_epoch _save_checkpoint _save_optimizer_and_scheduler _save_rng_state _save_scaler "
         "_total_loss_scalar _tr_loss _track_num_input_tokens _train_batch_size",
         "training_args:TrainingArguments": "_n_gpu _setup_devices",
     },

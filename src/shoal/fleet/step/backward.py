@@ -66,7 +66,7 @@ class BackwardPasses:
         if attempt.loss_scale is None:
             scale = attempt.find_plain_scale(self._replica.replica_size)
         else:
-            scale = attempt.loss_scale.value
+            scale = attempt.loss_scale
             loss = loss.float()  # The scale alone can exceed the range of float16.
 
         value = self._read_loss(attempt, loss, weight=weight, summed=summed)

@@ -1,7 +1,4 @@
-"""Device placement, memory layout and mixed precision.
-
-Dynamic loss scaling for float16 has the defaults of ``torch.amp.GradScaler``.
-"""
+"""Device placement, memory layout and mixed precision."""
 
 from __future__ import annotations
 
@@ -9,7 +6,6 @@ import ctypes
 import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -17,7 +13,7 @@ from torch import Tensor, nn
 
 from shoal._support.torch_internals import input_metadata_of
 from shoal._support.trees import map_children, map_tensors
-from shoal.errors import DivergedError, UsageError
+from shoal.errors import UsageError
 from shoal.fleet.step.method_patches import MethodPatches
 
 logger = logging.getLogger(__name__)
@@ -25,8 +21,6 @@ logger = logging.getLogger(__name__)
 AUTOCAST_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _ENTRY_POINTS = ("forward", "training_step", "validation_step", "test_step", "predict_step")
 _MATMUL_NODES = ("AddmmBackward", "MmBackward", "ConvolutionBackward")
-_GROWTH_INTERVAL_STEPS = 2000
-_SMALLEST, _LARGEST = 2.0**-24, 2.0**64
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
@@ -146,24 +140,3 @@ def walk_graph(loss: Tensor) -> Iterator[Any]:
             seen.add(node)
             pending += [parent for parent, _ in node.next_functions]
             yield node
-
-
-@dataclass(frozen=True)
-class LossScale:
-    """The factor on the loss, and the number of steps since it last changed."""
-
-    value: float = 2.0**16
-    good_steps: int = 0
-
-    def update(self, *, overflowed: bool) -> LossScale:
-        """Return the next step's scale, or raise DivergedError if no scale helps."""
-        if overflowed and self.value <= _SMALLEST:
-            raise DivergedError(
-                f"The gradients are not finite even with a loss scale of {self.value:.1g}. Use "
-                'precision="bf16" or "fp32", or a smaller lr (with keep_lr=False when resuming).'
-            )
-        if overflowed:
-            return LossScale(self.value / 2)
-        if self.good_steps + 1 == _GROWTH_INTERVAL_STEPS:
-            return LossScale(min(self.value * 2, _LARGEST))
-        return LossScale(self.value, self.good_steps + 1)

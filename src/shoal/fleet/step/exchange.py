@@ -149,7 +149,7 @@ class GradientExchange:
         assert not is_countable or sums.samples == attempt.samples, "each sample counts once"
 
         if attempt.loss_scale is not None:
-            attempt.has_overflowed = self._unscale(attempt, sums, attempt.loss_scale.value)
+            attempt.has_overflowed = self._unscale(attempt, sums, attempt.loss_scale)
         # The passes have divided by the step's samples, because its total weight was not known yet.
         divisor = attempt.summed_weight * attempt.find_plain_scale(self._replica.replica_size)
         if 0 < divisor < math.inf and divisor != attempt.samples:
@@ -238,7 +238,7 @@ class GradientExchange:
         if attempt.loss_scale is None:
             divisor = attempt.summed_weight * attempt.find_plain_scale(self._replica.replica_size)
         else:
-            divisor = attempt.summed_weight * attempt.loss_scale.value
+            divisor = attempt.summed_weight * attempt.loss_scale
         factor = attempt.samples / divisor if 0 < divisor < math.inf else 1.0
 
         def reduce(shares: Tensor) -> Tensor:

@@ -21,7 +21,7 @@ import accelerate.accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
-from accelerate.utils import DistributedType
+from accelerate.utils import SCALER_NAME, DistributedType
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
@@ -218,10 +218,9 @@ class Accelerator(FleetAccelerator):
             [wrapper.scheduler for wrapper in prepared.schedulers],
             device=self.device,
             is_manual=is_manual,
-            scaler=self.scaler,
+            scaler=self.scaler if is_manual else self.hand_over_scaler(),
             repeats_epoch_end=True,
             moves_batches=self._train_loader.whole.device is not None,  # device_placement
-            precision="fp32" if is_manual else self.hand_over_scaler(),
         )
         self._run = run
         for index, model in enumerate(prepared.models):
@@ -852,7 +851,8 @@ class Accelerator(FleetAccelerator):
                 if is_repeated and project.automatic_checkpoint_naming:
                     # The last primary's may be incomplete.
                     shutil.rmtree(output_dir, ignore_errors=True)
-                save(output_dir, *args, **kwargs)
+                with self.showing_scaler():
+                    save(output_dir, *args, **kwargs)
 
         self._write(write, self._prepared.models, self._prepared.optimizers)
         project.iteration += 1
@@ -862,6 +862,11 @@ class Accelerator(FleetAccelerator):
         """Load Accelerate's checkpoint. A joining worker does not need it, and it may be deleted by now."""
         try:
             with ExitStack() as stack:
+                # Up to 0.7, a checkpoint had no loss scale.
+                has_scale = self._has_loss_scale(input_dir)
+                stack.enter_context(
+                    self.showing_scaler() if has_scale else patching(self, scaler=None)
+                )
                 if worker_env.is_sharded_run:
                     for model in self._prepared.models:
                         stack.enter_context(showing_ties(model))
@@ -872,6 +877,14 @@ class Accelerator(FleetAccelerator):
             if self.workers is not None or not may_join_a_run():
                 raise
             self._missing_checkpoint = input_dir or self.project_dir
+
+    def _has_loss_scale(self, input_dir: Any) -> bool:
+        """Whether that checkpoint has one. Without a directory, Accelerate loads its latest."""
+        if input_dir is None:
+            numbered = Path(self.project_dir or "", "checkpoints").glob("checkpoint_[0-9]*")
+            # A longer name has a higher number.
+            input_dir = max(numbered, key=lambda path: (len(path.name), path.name), default="")
+        return Path(input_dir, SCALER_NAME).expanduser().exists()
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if dataloader is not self._train_loader:

@@ -26,6 +26,7 @@ import accelerate.utils
 import torch
 from accelerate.utils import concatenate, find_device, recursively_apply, send_to_device
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 
 from shoal._support.patches import Patch, list_active
 from shoal._support.torch_internals import tree_leaves
@@ -40,7 +41,7 @@ _log = logging.getLogger(__name__)
 
 _SCALER = Patch(
     "`Accelerator.scaler`",
-    active="With fp16 under a Hugging Face adapter",
+    active="With fp16 under a Hugging Face adapter, except in a checkpoint's save or load",
     purpose="The fleet scales the loss, so that all workers skip the same steps.",
 )
 
@@ -195,6 +196,7 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
 
     device = accelerate.Accelerator.device
     processes: int | None = None
+    _fleet_scaler: GradScaler | None = None
 
     def __copy__(self) -> FleetAccelerator:
         twin = object.__new__(type(self))
@@ -235,12 +237,16 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
         with patching(self, processes=1):
             return super().prepare_data_loader(*args, **kwargs)
 
-    def hand_over_scaler(self) -> str:
-        """Turn off Accelerate's loss scaler, and return the ``precision`` that replaces it."""
+    def hand_over_scaler(self) -> GradScaler | None:
+        """Turn off Accelerate's loss scaler, and return it for the fleet."""
         if self.scaler is not None:
+            self._fleet_scaler = self.scaler
             _SCALER.set(self, "scaler", None)
-            self._had_scaler = True
-        return "fp16" if getattr(self, "_had_scaler", False) else "fp32"
+        return self._fleet_scaler
+
+    def showing_scaler(self) -> AbstractContextManager[None]:
+        """Let a checkpoint's save or load find the scaler that the fleet has taken."""
+        return patching(self, scaler=self.scaler or self._fleet_scaler)
 
     def unscale_gradients(self, optimizer: Any = None) -> None:
         """Do nothing if the fleet scales the loss, since it unscales after the last backward pass."""

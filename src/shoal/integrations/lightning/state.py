@@ -6,6 +6,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_only
@@ -102,7 +103,12 @@ class TrainerState:
 
     def save_checkpoint(self) -> Any:
         trainer, weights = self._trainer, self._trainer.lightning_module.state_dict
-        with patching(trainer.strategy, lightning_module_state_dict=weights):
+        plugin = trainer.precision_plugin
+        with (
+            patching(trainer.strategy, lightning_module_state_dict=weights),
+            # This leaves out a loss scale that the fleet carries itself.
+            patching(plugin, state_dict=partial(type(plugin).state_dict, plugin)),
+        ):
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
         for key in ("optimizer_states", "lr_schedulers", "loops"):
             checkpoint.pop(key, None)

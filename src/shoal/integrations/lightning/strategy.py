@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import LBFGS, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
@@ -92,7 +93,7 @@ _log = logging.getLogger(__name__)
 
 _SCALER = Patch(
     "The `scaler` of a Lightning precision plugin",
-    active="From `fit()` with a `ShoalStrategy` and fp16 on",
+    active="During `fit()` with a `ShoalStrategy` and fp16, except in a checkpoint's save",
     purpose="The fleet scales the loss, so that all workers skip the same steps.",
 )
 # What a Trainer has given to any strategy.
@@ -179,7 +180,6 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._split_validation = split_validation
         self._shard_layers = shard_layers
         self._forget_run()
-        self._scales_loss = False
         self._replaces_ddp = False  # whether --adapt has found DDP named in the script
         self._is_size_hidden = False
         self.is_loading = False
@@ -623,15 +623,14 @@ class ShoalStrategy(SingleDeviceStrategy):
             or not (trainer.lightning_module.automatic_optimization or run.manual_update_conflict)
         )
         scaler = getattr(self.precision_plugin, "scaler", None)
-        if scaler is not None and not is_manual:
-            _SCALER.set(self.precision_plugin, "scaler", None)
-            self._scales_loss = True
         if worker_env.is_sharded_run and not is_manual:
             shard_optimizer(self.optimizers[0])
         # Lightning would restore the rest of ckpt_path later, over the state of a run in progress.
         connector = trainer._checkpoint_connector
         connector.restore_training_state()
         checkpoint, connector._loaded_checkpoint = connector._loaded_checkpoint, {}
+        if scaler is not None and not is_manual:
+            self._hand_over_scaler(scaler)
         self._state = TrainerState(trainer)
         trainer.fit_loop.script = LightningScript(trainer, run)
         run.open(
@@ -646,7 +645,6 @@ class ShoalStrategy(SingleDeviceStrategy):
             script=trainer.fit_loop.script,
             device=self.root_device,
             resume=True if checkpoint else None,
-            precision="fp16" if self._scales_loss else "fp32",
         )
         self.fleet = run.fleet
         if is_manual and run.mode.shares_rank_batches:
@@ -693,6 +691,18 @@ class ShoalStrategy(SingleDeviceStrategy):
         hooks = list_hooks(trainer, "on_fit_start", "on_train_start")
         trainer.fit_loop.start_hooks = ExitStack()
         trainer.fit_loop.start_hooks.enter_context(run.keeping_model(hooks))
+
+    def _hand_over_scaler(self, scaler: GradScaler) -> None:
+        """Turn off the precision plugin's scaler. Checkpoints still have its state, which the fleet updates."""
+        plugin = self.precision_plugin
+        read_state = plugin.state_dict
+
+        def read_state_with_scaler() -> dict[str, Any]:
+            with patching(plugin, scaler=scaler):
+                return read_state()
+
+        self._until_teardown.callback(_SCALER.set(plugin, "scaler", None))
+        self._patch(plugin, state_dict=read_state_with_scaler)
 
     def restore_signal_handlers(self) -> None:
         """Undo Lightning's. Under the launcher a signal is a request to leave the fleet."""

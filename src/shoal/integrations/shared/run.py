@@ -282,6 +282,7 @@ class TrainerRun:
 
         Args:
             is_manual: whether the script's optimizers, and its loss ``scaler``, make the updates.
+            scaler: the framework's. Unless ``is_manual``, the fleet scales the loss by its state.
             repeats_epoch_end: whether the loop is the script's, so that a resume runs all the code after
                 an epoch's batches again.
             paces_schedulers: whether the adapter decides how often the ``schedulers`` step.
@@ -300,9 +301,14 @@ class TrainerRun:
             refuse({name: (conflict, "Remove it, or use one ordinary optimizer.")})
             self.updates = ManualUpdates(model, optimizers, scaler)
             optimizer = self.updates.fleet_optimizer
+        if is_manual or (scaler is not None and not scaler.is_enabled()):
+            scaler = None
+        defaults["precision"] = "fp32" if scaler is None else "fp16"
         self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
         self.interface = AdapterInterface(self.fleet)
         with self._closing_on_error():
+            if scaler is not None:
+                self.interface.session.executor.keep_loss_scale_in(scaler)
             if not repeats_epoch_end:
                 self.interface.session.epochs.leave_body_to_trainer()
                 self.interface.session.complete_bodies()
@@ -461,6 +467,8 @@ class TrainerRun:
                     "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
                     "from an epoch's end, or continue the run with `shoal run --resume`."
                 )
+        if self.mode.is_held:
+            self.interface.session.executor.loss_scale_ranks = self.counter.planned_workers
         if self.mode.shares_rank_batches and is_primary and self.is_at_start:
             self._note_held_batch()
         if resume_option and is_primary and self.fleet.step_count != self._first_step:

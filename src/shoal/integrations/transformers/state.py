@@ -15,6 +15,7 @@ import numpy as np
 from torch import Tensor
 from transformers.trainer import (
     OPTIMIZER_NAME,
+    SCALER_NAME,
     SCHEDULER_NAME,
     TRAINER_STATE_NAME,
     TRAINING_ARGS_NAME,
@@ -193,7 +194,7 @@ class TransformersState:
                 patching(trainer, state=state, current_flos=0, _is_fleet_open=False),
             ):
                 trainer._save_checkpoint(trainer.model_wrapped, None)
-            for name in (OPTIMIZER_NAME, SCHEDULER_NAME):
+            for name in (OPTIMIZER_NAME, SCHEDULER_NAME, SCALER_NAME):
                 Path(directory, folder, name).unlink(missing_ok=True)
 
         folder = f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}"

@@ -385,7 +385,7 @@ class ShoalTrainer(Trainer):
             [self.lr_scheduler],
             device=args.device,
             resume=self._has_checkpoint or None,
-            precision=self.accelerator.hand_over_scaler(),
+            scaler=self.accelerator.hand_over_scaler(),
             script=self._script,
         )
         if getattr(args, "sync_ref_model", False) and vars(self).get("ref_model") is not None:
@@ -925,6 +925,14 @@ class ShoalTrainer(Trainer):
         if self.args.load_best_model_at_end and workers.step_together:
             self._replicate_if_best(previous)
         self._run.files.name_best(self.state.best_model_checkpoint)
+
+    def _save_scaler(self, output_dir: str) -> None:
+        with self.accelerator.showing_scaler():
+            super()._save_scaler(output_dir)
+
+    def _load_scaler(self, checkpoint: str | None) -> None:
+        with self.accelerator.showing_scaler():
+            super()._load_scaler(checkpoint)
 
     def _replicate_if_best(self, previous: str | None) -> None:
         """Follow the primary's verdict, since a worker that evaluates alone can get another metric."""
