@@ -141,13 +141,38 @@ def test_fp16_saves_and_resumes_the_loss_scale_as_accelerate_does():
         train(fleet, hook=save, resume=resume, scaler=torch.amp.GradScaler("cpu", **settings))
         return torch.load(f"{name}-2/scaler.pt")
 
-    settings = {"init_scale": 8.0, "growth_factor": 4.0, "growth_interval": 4}
+    settings = {"init_scale": 8.0, "growth_factor": 1.1, "growth_interval": 4}
     expected = train_scaled(None, "plain", **settings)
     assert expected["scale"] > 8
     assert train_scaled({}, "shoal", **settings) == expected
     assert train_scaled({}, "resumed", resume=("shoal-0", 1, 0)) == expected
     Path("shoal-0/scaler.pt").unlink()  # Up to 0.7, it was not written.
     assert train_scaled({}, "old", resume=("shoal-0", 1, 0))["scale"] > 8
+
+
+@pytest.mark.parametrize(("saved", "expected"), [(8.0, 8), (None, 2)])
+def test_a_load_hook_may_open_the_fleet_in_fp16(saved, expected):
+    scaler = saved and torch.amp.GradScaler("cpu", init_scale=saved)
+    prepare(None, scaler=scaler)[0].save_state("saved")
+    accelerator = prepare({}, scaler=torch.amp.GradScaler("cpu", init_scale=2.0))[0]
+    accelerator.register_load_state_pre_hook(lambda *_: accelerator.fleet)
+    accelerator.load_state("saved")
+    assert (accelerator.fleet.loss_scale, accelerator.scaler) == (expected, None)
+    accelerator.end_training()
+
+
+def test_a_scaler_in_the_scripts_variable_counts_as_carried():
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=2)
+    accelerator, model, optimizer, loader, *_ = prepare(
+        {"unregistered_state": "error"}, scaler=scaler
+    )
+    for _ in accelerator.epochs(3):
+        for x, y in loader:
+            accelerator.backward(nn.functional.mse_loss(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
+    accelerator.end_training()
+    assert scaler.get_scale() > 8
 
 
 def test_the_latest_checkpoint_gives_the_loss_scale():

@@ -1109,6 +1109,17 @@ def test_fp16_saves_and_resumes_the_loss_scale_as_lightning_does(tmp_path):
     assert train(ShoalStrategy(), "resumed", tmp_path / "plain/epoch=0.ckpt") == expected
 
 
+def test_a_hook_loads_a_loss_scale():
+    class Lowering(L.Callback):
+        def on_train_epoch_start(self, trainer, module):
+            plugin = trainer.precision_plugin
+            plugin.load_state_dict(plugin.state_dict() | {"scale": 2.0})
+
+    plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))
+    trainer = fit(ShoalStrategy(), plugins=[plugin], extra=[Lowering()], max_epochs=1)
+    assert trainer.strategy.fleet.loss_scale == 2
+
+
 def test_a_disabled_scaler_scales_nothing():
     plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", enabled=False))
     assert fit(ShoalStrategy(), plugins=[plugin], max_epochs=1).strategy.fleet.loss_scale == 1

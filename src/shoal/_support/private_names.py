@@ -306,8 +306,8 @@ READ_DIRECTLY = (
 
 UNCHECKED = {
     "Python or torch documents them.": "_asdict _current_frames _exit _extra_state _field_defaults "
-    "_fields _getframe _make _name_ _replace _saved_other _thread _typeshed _raw_saved_target "
-    "_saved_ignore_index _saved_reduction _saved_target _saved_weight",
+    "_fields _getframe _growth_tracker _make _name_ _replace _saved_other _thread _typeshed "
+    "_raw_saved_target _saved_ignore_index _saved_reduction _saved_target _saved_weight",
     "Only some versions of torch have them, and the others need no substitute.": "_allgather_base "
     "_ensure_backend_registered _plugins _reduce_scatter_base",
     "An unpickler admits them, and names whatever it refuses.": "_codecs _core _frombuffer _local "

@@ -31,7 +31,7 @@ class StepAttempt:
         has_peers: Whether other processes take part in its all-reduce.
         flag_slots: The length of the world's part of the header.
         collectives: The script's own, if it has a process group.
-        loss_scale: The factor on its losses, or None unless the precision is ``"fp16"``.
+        loss_factor: What the loss scale multiplies its losses by, or None unless the precision is ``"fp16"``.
         may_defer_loss: Whether backward may start before the host knows that the loss is finite.
         meter: Measures the gradient noise for the run's advice, in the few steps that do.
         exact: With ``deterministic=True``, the sums that replace those of the buckets.
@@ -62,7 +62,7 @@ class StepAttempt:
     has_peers: bool
     flag_slots: int
     collectives: StepCollectives | None
-    loss_scale: float | None
+    loss_factor: float | None
 
     # The backward passes
     may_defer_loss: bool

@@ -63,10 +63,10 @@ class BackwardPasses:
     ) -> None:
         """Run one micro-batch's pass, with the arguments of ``StepExecutor.backward``."""
         header = attempt.header
-        if attempt.loss_scale is None:
+        if attempt.loss_factor is None:
             scale = attempt.find_plain_scale(self._replica.replica_size)
         else:
-            scale = attempt.loss_scale
+            scale = attempt.loss_factor
             loss = loss.float()  # The scale alone can exceed the range of float16.
 
         value = self._read_loss(attempt, loss, weight=weight, summed=summed)
@@ -114,7 +114,7 @@ class BackwardPasses:
         if before is not None:
             self._add_squared_gradient(attempt, before, samples=samples, weight=weight, scale=scale)
         if attempt.exact is not None and not attempt.exact.add_micro_batch(statistics_update):
-            if attempt.loss_scale is None:
+            if attempt.loss_factor is None:
                 header.nonfinite_losses += 1  # This ends the run.
             else:
                 header.overflows += 1  # This only lowers the scale.
@@ -147,7 +147,7 @@ class BackwardPasses:
         value = loss.detach().double()
         added = torch.stack([value * (1.0 if summed else weight), (~value.isfinite()).double()])
         attempt.device_loss = added if attempt.device_loss is None else attempt.device_loss + added
-        if not self._steps_with_peers and attempt.loss_scale is None:
+        if not self._steps_with_peers and attempt.loss_factor is None:
             # Queued before backward, so reading this copy waits only for the forward pass.
             attempt.loss_download = Download(attempt.device_loss)
         return 0.0

@@ -148,8 +148,8 @@ class GradientExchange:
         is_countable = attempt.samples < MAX_EXACT_INTEGER
         assert not is_countable or sums.samples == attempt.samples, "each sample counts once"
 
-        if attempt.loss_scale is not None:
-            attempt.has_overflowed = self._unscale(attempt, sums, attempt.loss_scale)
+        if attempt.loss_factor is not None:
+            attempt.has_overflowed = self._unscale(attempt, sums, attempt.loss_factor)
         # The passes have divided by the step's samples, because its total weight was not known yet.
         divisor = attempt.summed_weight * attempt.find_plain_scale(self._replica.replica_size)
         if 0 < divisor < math.inf and divisor != attempt.samples:
@@ -209,7 +209,7 @@ class GradientExchange:
             rounded = torch.tensor(own, dtype=torch.float32, device="cpu")
             return self._layout.decode(rounded.tolist())
         header = self._layout.select_for_host(self._reducer.header)
-        if attempt.loss_scale is None:
+        if attempt.loss_factor is None:
             return self._layout.decode(header.tolist())
         # The same read fetches the norms that show an overflow.
         norms = list_norms(self._reducer.gradients())
@@ -235,10 +235,10 @@ class GradientExchange:
         """
         collectives = attempt.collectives if attempt.has_peers else None
         workers = sum(share > 0 for share in attempt.plan.all_shares)
-        if attempt.loss_scale is None:
+        if attempt.loss_factor is None:
             divisor = attempt.summed_weight * attempt.find_plain_scale(self._replica.replica_size)
         else:
-            divisor = attempt.summed_weight * attempt.loss_scale
+            divisor = attempt.summed_weight * attempt.loss_factor
         factor = attempt.samples / divisor if 0 < divisor < math.inf else 1.0
 
         def reduce(shares: Tensor) -> Tensor:
@@ -261,7 +261,7 @@ class GradientExchange:
         if collectives is not None and collectives.is_aborted:
             attempt.sums = None
             return False
-        if attempt.loss_scale is not None and not attempt.has_overflowed:
+        if attempt.loss_factor is not None and not attempt.has_overflowed:
             attempt.has_overflowed = not math.isfinite(measure_squared_norm(gradients))
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+import numpy as np
 from torch.amp.grad_scaler import GradScaler
 
 from shoal.errors import DivergedError
@@ -21,7 +22,10 @@ _SCALER_KEYS = {
 
 @dataclass(frozen=True)
 class LossScale:
-    """The factor on the loss, the number of steps since it last changed, and how it changes."""
+    """The factor on the loss, the number of steps since it last changed, and how it changes.
+
+    Deviates: ``GradScaler`` lets the scale fall to zero, and rise to the largest float32.
+    """
 
     value: float = 2.0**16
     good_steps: int = 0
@@ -45,7 +49,10 @@ class LossScale:
                 'precision="bf16" or "fp32", or a smaller lr (with keep_lr=False when resuming).'
             )
         if overflowed:
-            return replace(self, value=self.value * self.backoff_factor, good_steps=0)
+            return self._change_to(self.value * self.backoff_factor)
         if self.good_steps + 1 == self.growth_interval:
-            return replace(self, value=min(self.value * self.growth_factor, _LARGEST), good_steps=0)
+            return self._change_to(min(self.value * self.growth_factor, _LARGEST))
         return replace(self, good_steps=self.good_steps + 1)
+
+    def _change_to(self, value: float) -> LossScale:
+        return replace(self, value=float(np.float32(value)), good_steps=0)

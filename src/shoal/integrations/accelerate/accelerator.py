@@ -218,7 +218,7 @@ class Accelerator(FleetAccelerator):
             [wrapper.scheduler for wrapper in prepared.schedulers],
             device=self.device,
             is_manual=is_manual,
-            scaler=self.scaler if is_manual else self.hand_over_scaler(),
+            scaler=self._loss_scaler if is_manual else self.hand_over_scaler(),
             repeats_epoch_end=True,
             moves_batches=self._train_loader.whole.device is not None,  # device_placement
         )
@@ -864,9 +864,7 @@ class Accelerator(FleetAccelerator):
             with ExitStack() as stack:
                 # Up to 0.7, a checkpoint had no loss scale.
                 has_scale = self._has_loss_scale(input_dir)
-                stack.enter_context(
-                    self.showing_scaler() if has_scale else patching(self, scaler=None)
-                )
+                stack.enter_context(self.showing_scaler(is_shown=has_scale))
                 if worker_env.is_sharded_run:
                     for model in self._prepared.models:
                         stack.enter_context(showing_ties(model))

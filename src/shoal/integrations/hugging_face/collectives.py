@@ -196,7 +196,8 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
 
     device = accelerate.Accelerator.device
     processes: int | None = None
-    _fleet_scaler: GradScaler | None = None
+    _hidden_scaler: GradScaler | None = None
+    _is_scaler_handed_over = False
 
     def __copy__(self) -> FleetAccelerator:
         twin = object.__new__(type(self))
@@ -212,7 +213,8 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
         """A trainer's is pickled as Accelerate's own, which loads without shoal."""
         if type(self) is not FleetAccelerator:
             return super().__reduce_ex__(protocol)
-        return reduce_as(accelerate.Accelerator, read_own_attributes(self, ["workers"]))
+        attributes = read_own_attributes(self, ["workers"]) | {"scaler": self._loss_scaler}
+        return reduce_as(accelerate.Accelerator, attributes)
 
     @property
     def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -237,16 +239,27 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
         with patching(self, processes=1):
             return super().prepare_data_loader(*args, **kwargs)
 
-    def hand_over_scaler(self) -> GradScaler | None:
-        """Turn off Accelerate's loss scaler, and return it for the fleet."""
-        if self.scaler is not None:
-            self._fleet_scaler = self.scaler
-            _SCALER.set(self, "scaler", None)
-        return self._fleet_scaler
+    @property
+    def _loss_scaler(self) -> GradScaler | None:
+        """Accelerate's, also while ``scaler`` hides it."""
+        return self.scaler or self._hidden_scaler
 
-    def showing_scaler(self) -> AbstractContextManager[None]:
-        """Let a checkpoint's save or load find the scaler that the fleet has taken."""
-        return patching(self, scaler=self.scaler or self._fleet_scaler)
+    def hand_over_scaler(self) -> GradScaler | None:
+        """Turn off Accelerate's loss scaler, and return it. The fleet scales the loss by its state."""
+        if (scaler := self._loss_scaler) is not None:
+            self._hidden_scaler, self._is_scaler_handed_over = scaler, True
+            _SCALER.set(self, "scaler", None)
+        return scaler
+
+    @contextmanager
+    def showing_scaler(self, *, is_shown: bool = True) -> Iterator[None]:
+        """Let a checkpoint's save or load find the scaler, or not. Its hooks may open the fleet."""
+        scaler = self._hidden_scaler = self._loss_scaler
+        self.scaler = scaler if is_shown else None
+        try:
+            yield
+        finally:
+            self.scaler = None if self._is_scaler_handed_over else scaler
 
     def unscale_gradients(self, optimizer: Any = None) -> None:
         """Do nothing if the fleet scales the loss, since it unscales after the last backward pass."""

@@ -6,7 +6,6 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_only
@@ -103,12 +102,8 @@ class TrainerState:
 
     def save_checkpoint(self) -> Any:
         trainer, weights = self._trainer, self._trainer.lightning_module.state_dict
-        plugin = trainer.precision_plugin
-        with (
-            patching(trainer.strategy, lightning_module_state_dict=weights),
-            # This leaves out a loss scale that the fleet carries itself.
-            patching(plugin, state_dict=partial(type(plugin).state_dict, plugin)),
-        ):
+        # Without its scaler, the precision plugin leaves out the loss scale, which the fleet carries.
+        with patching(trainer.strategy, lightning_module_state_dict=weights, _saved_scaler=None):
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
         for key in ("optimizer_states", "lr_schedulers", "loops"):
             checkpoint.pop(key, None)
@@ -142,7 +137,8 @@ class TrainerState:
             connector.restore_callbacks()
         trainer.precision_plugin.on_load_checkpoint(checkpoint)
         if state := checkpoint.get(type(trainer.precision_plugin).__qualname__):
-            trainer.precision_plugin.load_state_dict(state)
+            with patching(trainer.strategy, _saved_scaler=None):
+                trainer.precision_plugin.load_state_dict(state)
 
     def _load_released(self, state_dict: dict[str, Any]) -> None:
         """Load a state of shoal 0.3 or earlier, for which no ``on_save_checkpoint`` has run."""

@@ -93,7 +93,7 @@ _log = logging.getLogger(__name__)
 
 _SCALER = Patch(
     "The `scaler` of a Lightning precision plugin",
-    active="During `fit()` with a `ShoalStrategy` and fp16, except in a checkpoint's save",
+    active="During `fit()` with a `ShoalStrategy` and fp16, except in a checkpoint's save or load",
     purpose="The fleet scales the loss, so that all workers skip the same steps.",
 )
 # What a Trainer has given to any strategy.
@@ -180,6 +180,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._split_validation = split_validation
         self._shard_layers = shard_layers
         self._forget_run()
+        self._saved_scaler: GradScaler | None = None  # the one that the fleet has taken
         self._replaces_ddp = False  # whether --adapt has found DDP named in the script
         self._is_size_hidden = False
         self.is_loading = False
@@ -693,16 +694,17 @@ class ShoalStrategy(SingleDeviceStrategy):
         trainer.fit_loop.start_hooks.enter_context(run.keeping_model(hooks))
 
     def _hand_over_scaler(self, scaler: GradScaler) -> None:
-        """Turn off the precision plugin's scaler. Checkpoints still have its state, which the fleet updates."""
+        """Turn off the precision plugin's scaler. The plugin still saves and loads its state."""
         plugin = self.precision_plugin
-        read_state = plugin.state_dict
 
-        def read_state_with_scaler() -> dict[str, Any]:
-            with patching(plugin, scaler=scaler):
-                return read_state()
+        def run_with_scaler(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            with patching(plugin, scaler=self._saved_scaler):
+                return method(*args, **kwargs)
 
         self._until_teardown.callback(_SCALER.set(plugin, "scaler", None))
-        self._patch(plugin, state_dict=read_state_with_scaler)
+        self._patch(self, _saved_scaler=scaler)
+        for name in ("state_dict", "load_state_dict"):
+            self._patch(plugin, **{name: partial(run_with_scaler, getattr(plugin, name))})
 
     def restore_signal_handlers(self) -> None:
         """Undo Lightning's. Under the launcher a signal is a request to leave the fleet."""

@@ -291,6 +291,7 @@ class TrainerRun:
         """
         check_unwrapped(model)
         self._trainer = trainer
+        self._scalers = [] if scaler is None else [scaler]
         self._parameters = list(model.parameters())
         self._schedulers = list(schedulers)
         self._moves_batches = moves_batches
@@ -467,7 +468,7 @@ class TrainerRun:
                     "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
                     "from an epoch's end, or continue the run with `shoal run --resume`."
                 )
-        if self.mode.is_held:
+        if self.mode.is_held:  # Only the join has given a later worker the run's planned size.
             self.interface.session.executor.loss_scale_ranks = self.counter.planned_workers
         if self.mode.shares_rank_batches and is_primary and self.is_at_start:
             self._note_held_batch()
@@ -930,7 +931,7 @@ class TrainerRun:
             self._trainer.load_checkpoint(saved)
 
     def carried_objects(self) -> Iterable[object]:
-        return self._trainer.carried_objects()
+        return [*self._trainer.carried_objects(), *self._scalers]
 
     def read_script_states(self) -> list[Any]:
         """Return the states of the callbacks and the registered objects, without a copy."""
