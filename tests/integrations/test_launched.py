@@ -55,6 +55,7 @@ def test_results_equal_those_of_ddp(launch):
     assert steps == [1, 1]
 
 
+@pytest.mark.release_check
 def test_several_optimizers_and_collectives_in_a_loss(launch):
     cases = [f"accelerate_gan-{kind}" for kind in ("ddp", "shoal", "kill")]
     cases += [f"lightning_collective-{kind}" for kind in ("whole", "split", "ddp")]
