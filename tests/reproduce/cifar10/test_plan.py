@@ -148,6 +148,18 @@ def test_new_seeds_count_once_all_have_run_and_only_for_their_methods(tmp_path, 
     assert claims["budgets-long"].reason == "contradicted"
 
 
+def test_the_hours_count_a_chosen_seed_once(tmp_path):
+    shutil.copytree(RESULTS / "batch-size", tmp_path / "batch-size")
+
+    def read_hours(**options):
+        options = ReproductionOptions(
+            directory=tmp_path, only=["batch-size"], processes=1, **options
+        )
+        return run_paper(PAPER, options, io.StringIO()).raw["batch-size"]["cpu_hours"]
+
+    assert read_hours(seeds=[83_100], data=tmp_path) == read_hours()
+
+
 def test_a_studys_new_seeds_join_the_fresh_ones_of_their_batch(tmp_path):
     def store(copy_run, seeds):
         for seed in seeds:

@@ -300,8 +300,10 @@ def run_experiment(context: ExperimentContext) -> None:
             seeds = all_seeds
         new_runs = scheduler.read_planned(new_seeds) if new_seeds else {}
     context.remaining = remaining
-    hours = sum(run["cpu_seconds"] for run in pool.finished.values()) / 3600
-    context.raw[name] = {"cpu_hours": hours}
+    # The planned seeds have their own total.
+    planned_endings = tuple(f" seed {seed}" for seed in _find_planned(context))
+    earlier = (run for job, run in pool.finished.items() if not job.endswith(planned_endings))
+    context.raw[name] = {"cpu_hours": sum(run["cpu_seconds"] for run in earlier) / 3600}
     status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
     for method, owner in table.get("shared", {}).items():
         status += f" Its {method} runs are those of --only {owner}."
