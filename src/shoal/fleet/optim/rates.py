@@ -337,7 +337,7 @@ class LearningRates:
     def restore(self, state: Mapping[str, Any]) -> list[str]:
         """Load a result of :meth:`capture`, and return the names of the schedulers that are missing."""
         groups = self._optimizer.param_groups
-        for group, saved in zip(groups, state.get("groups", ()), strict=False):
+        for group, saved in zip(groups, state.get("groups", []), strict=False):
             for key, value in saved.items():
                 if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
                     group[key].copy_(value)
