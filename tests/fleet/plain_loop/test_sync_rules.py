@@ -13,7 +13,8 @@ from torch import nn
 from tests.fleet.plain_loop import disturbed_worker, rule_worker
 from tests.fleet.plain_loop.rule_worker import CASES, EPOCHS, PAIRS, PERIOD, flatten
 
-pytestmark = pytest.mark.processes
+# The first test includes the one launch of all cases.
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(450)]
 
 EVENTS = """
 event = [
