@@ -10,12 +10,13 @@ import re
 import secrets
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from shoal._support.aws_login import find_login
 from shoal._support.fs import atomic_path
 from shoal._support.parallel import map_in_threads
 from shoal._support.progress import note_progress
@@ -35,9 +36,10 @@ _CLIENT_OPTIONS = re.compile(
     r"|connect_timeout|default_content_type|randomize_addresses|user_agent"
 )
 _SECRET_VARIABLE = re.compile(r"KEY|SECRET|TOKEN|PASSWORD|CREDENTIAL|PROXY_URL")
-# 501 is how some stores refuse conditional writes, so waiting would not help.
 _PLAIN_HTTP = "the endpoint uses plain HTTP, which needs AWS_ALLOW_HTTP=true"
 _OTHER_REGION = "the bucket is in another region, which AWS_REGION must name"
+_EXPIRED = "the keys have expired (ExpiredToken). Log in again"
+# 501 is how some stores refuse conditional writes, so waiting would not help.
 _OUTAGE = re.compile(r"error sending request|response body|status code: (?!501)(5\d\d|429)")
 _RETRY_SECONDS = 0.5
 
@@ -62,9 +64,16 @@ class StoredObject:
     time: float
     version: dict[str, Any]
 
+    @property
+    def etag(self) -> str:
+        """Identifies the content in comparisons. A listing has no version IDs, and Azure's no quotes."""
+        return self.version["e_tag"].strip('"')
+
 
 class Bucket:
-    """Keys are relative to ``url``. Credentials and client options come from obstore's environment variables.
+    """Keys are relative to ``url``. Client options come from obstore's environment variables.
+
+    So do the credentials of Google Cloud and Azure. Those of S3 come from :mod:`.aws_login`.
 
     Requests raise :class:`BucketError` promptly, and the callers retry.
     """
@@ -82,16 +91,20 @@ class Bucket:
     def _connect(self, retries: int, **timeouts: object) -> Any:
         try:
             from obstore.store import from_url
-        except ImportError:
+
+            login: dict[str, Any] = {}
+            if self.url.startswith("s3:"):
+                login = {"credential_provider": find_login(), **find_login().settings}
+        except ImportError as error:
             raise UsageError(
-                f"{self.url} needs obstore. Run `pip install 'shoal[bucket]'`."
+                f"{self.url} needs {error.name}. Run `pip install 'shoal[bucket]'`."
             ) from None
         options: Any = _read_client_options(self.url) | timeouts
         seconds = 5 if retries == 1 else UPLOAD_SECONDS
         retry: Any = {"max_retries": retries, "retry_timeout": timedelta(seconds=seconds)}
         try:
             with _translating_errors():
-                return from_url(self.url, client_options=options, retry_config=retry)
+                return from_url(self.url, client_options=options, retry_config=retry, **login)
         except BucketError as error:
             raise UsageError(f"Cannot open {self.url}: {error}") from None
 
@@ -106,7 +119,7 @@ class Bucket:
             try:
                 return self._probe()
             except BucketError as error:
-                if str(error) in (_PLAIN_HTTP, _OTHER_REGION):
+                if str(error) in (_PLAIN_HTTP, _OTHER_REGION, _EXPIRED):
                     raise UsageError(f"Cannot use {self.url}: {error}.") from None
                 if not (wait_seconds and isinstance(error, BucketOutage)):
                     raise UsageError(
@@ -242,6 +255,12 @@ class Bucket:
             _change(lambda: self._prompt.delete(key))
 
 
+def read_modified_ns(labels: Mapping[str, str]) -> int | None:
+    """Return when an object's file was written. Some proxies drop a header that has an underscore."""
+    value = labels.get("modified", labels.get("modified_ns"))  # the latter up to 0.8
+    return None if value is None else int(value)
+
+
 def _read_client_options(url: str) -> dict[str, object]:
     """Return the environment's client options, which obstore drops when it is given any."""
     prefix = f"{_VARIABLE_PREFIXES.get(url.partition(':')[0])}_"
@@ -292,6 +311,8 @@ def _translating_errors() -> Iterator[None]:
     except FileNotFoundError as error:
         raise _MissingObject(_summarize(error)) from None
     except (exceptions.BaseError, NotImplementedError, OSError) as error:
+        if _summarize(error) == _EXPIRED:
+            find_login().forget_keys()
         kind = BucketOutage if _OUTAGE.search(str(error)) else BucketError
         kind = _TooManyRequests if "status code: 429" in str(error) else kind
         raise kind(_summarize(error)) from None
@@ -304,6 +325,9 @@ def _summarize(error: Exception) -> str:
         return _PLAIN_HTTP
     if "incorrectly configured region" in text:
         return _OTHER_REGION
+    if "<Code>ExpiredToken</Code>" in text:
+        return _EXPIRED
+    text = re.sub(r"^.* credential provider: \w+: ", "", text)
     code = re.search(r"<Code>(\w+)</Code>", text)
     text = code[1] if code else re.sub(r"\?\S+", "", re.split(r"[\n<]", text)[0])
     for name, value in os.environ.items():

@@ -67,7 +67,7 @@ class UploadNotes:
     """The notes in one run directory. The attributes are current after :meth:`refresh`.
 
     Attributes:
-        seen: For each key, the version of its object that this machine may replace.
+        seen: For each key, the ETag of its object that this machine may replace.
         stamps: The size and time of local files that need no upload.
         from_setup: Keys whose files only a set-up has written. They do not replace the run's.
         obsolete: Keys to delete, although this machine lacks their files.
@@ -75,7 +75,7 @@ class UploadNotes:
 
     def __init__(self, run_dir: Path) -> None:
         self.run_dir = run_dir
-        self.seen: dict[str, dict[str, Any]] = {}
+        self.seen: dict[str, str] = {}
         self.stamps: dict[str, tuple[int, int]] = {}
         self.from_setup: set[str] = set()
         self.obsolete: set[str] = set()
@@ -93,7 +93,7 @@ class UploadNotes:
         return secrets.token_hex(4)
 
     def note_seen(self, key: str, stored: StoredObject) -> None:
-        self._append(key, seen=stored.version, is_from_setup=False)
+        self._append(key, seen=stored.etag, is_from_setup=False)
 
     def note_stored(self, key: str, file: Path) -> None:
         """Say that the bucket has, or another machine uploads, the content that ``file`` has now."""

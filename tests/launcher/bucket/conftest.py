@@ -1,4 +1,5 @@
 import secrets
+from types import SimpleNamespace
 
 import pytest
 from obstore.store import MemoryStore
@@ -16,6 +17,7 @@ def s3(tmp_path_factory):
 def memory_url(monkeypatch):
     """The URL of a store in this process's memory, which has no limit on writes."""
     store = MemoryStore()
+    monkeypatch.setattr("shoal._support.bucket.find_login", lambda: SimpleNamespace(settings={}))
     monkeypatch.setattr("obstore.store.from_url", lambda *_, **__: store)
     monkeypatch.setattr("shoal._support.bucket.WRITE_INTERVAL_SECONDS", 0.0)
     return "s3://memory/run"

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,7 +16,7 @@ import torch
 
 import shoal
 from shoal._support import created_files, file_events, saved_files
-from shoal._support.bucket import Bucket, StoredObject
+from shoal._support.bucket import Bucket, StoredObject, read_modified_ns
 from shoal._support.created_files import CreatedFiles
 from shoal._support.upload_notes import Role, UploadNotes
 from shoal.fleet.checkpoint import bucket_files, earlier_files
@@ -263,6 +264,40 @@ def test_a_checkpoint_is_replaced_without_a_download_or_a_copy(machine, read, mo
             train(saved)
             write_files(Path(), {"out/last.ckpt": name.encode()})
     assert (read(), read("other_versions"), downloads) == ({"out/last.ckpt": b"x1"}, {}, [])
+
+
+@pytest.mark.parametrize("store", ["with version IDs", "with quotes"])
+def test_a_seen_object_is_known_although_its_listing_differs(machine, read, monkeypatch, store):
+    def list_as_the_store(bucket, prefix=None, list_objects=Bucket.list):
+        listed = list_objects(bucket, prefix).items()
+        return {key: replace(each, version={"e_tag": each.etag}) for key, each in listed}
+
+    def describe_as_the_store(bucket, key, describe=Bucket.describe):
+        if (found := describe(bucket, key)) is None:
+            return None
+        etag = found[0].etag
+        version = {"e_tag": etag, "version": "7"} if "IDs" in store else {"e_tag": f'"{etag}"'}
+        return replace(found[0], version=version), found[1]
+
+    monkeypatch.setattr(Bucket, "list", list_as_the_store)
+    monkeypatch.setattr(Bucket, "describe", describe_as_the_store)
+    for name, text in (("w0", b"step 2, loss 0.12345"), ("x1", b"step 12, loss 0.1")):
+        with machine(name).worker(name) as saved:
+            saved.has_trainer = True
+            train(saved)
+            write_files(Path(), {"best.json": text, "last.ckpt": text})
+            earlier_files.download_remaining_files(saved)
+            assert Path("best.json").read_bytes() == text
+    assert (read(), read("other_versions")) == ({"best.json": text, "last.ckpt": text}, {})
+
+
+def test_no_label_has_a_name_that_a_proxy_drops(machine, memory_url):
+    with machine("first").worker() as saved:
+        train(saved)
+        Path("log").write_text("1")
+    labels = Bucket(memory_url).describe("external-files/log")[1]
+    assert read_modified_ns(labels) == Path("log").stat().st_mtime_ns
+    assert all(name.isalpha() for name in labels)
 
 
 def test_large_files_follow_after_training_and_are_not_uploaded_again(machine, monkeypatch):

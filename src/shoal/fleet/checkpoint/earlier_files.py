@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from shoal._support import file_events
-from shoal._support.bucket import Bucket, BucketError, StoredObject
+from shoal._support.bucket import Bucket, BucketError, StoredObject, read_modified_ns
 from shoal._support.bucket_keys import (
     EXTERNAL_FILES,
     OTHER_VERSIONS,
@@ -118,7 +118,7 @@ def download_earlier_files(saved: SavedFiles, bucket: Bucket, *, is_limited: boo
     """Download all but a trainer's checkpoints, which this worker replaces and rotates by name."""
     objects = {key: each for key, each in bucket.list().items() if is_script_output(key)}
     saved.notes.refresh()
-    new = {key: each for key, each in objects.items() if saved.notes.seen.get(key) != each.version}
+    new = {key: each for key, each in objects.items() if saved.notes.seen.get(key) != each.etag}
     if saved.has_trainer:
         for key in filter(is_framework_checkpoint, list(new)):
             saved.notes.note_seen(key, new.pop(key))
@@ -179,7 +179,7 @@ def _continue_file(saved: SavedFiles, bucket: Bucket, key: str) -> None:
 
 def _read_time_ns(stored: StoredObject, labels: Mapping[str, str]) -> int:
     """Return when the file was written, on the machine that uploaded it."""
-    return int(labels.get("modified_ns", 1e9 * (stored.time - 1)))
+    return read_modified_ns(labels) or int(1e9 * (stored.time - 1))
 
 
 def _download(bucket: Bucket, key: str, draft: Path, modified_ns: int) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from shoal._support.bucket import Bucket, BucketError
+from shoal._support.bucket import Bucket, BucketError, read_modified_ns
 from shoal._support.bucket_keys import OTHER_VERSIONS
 from shoal._support.file_versions import read_version, shorten
 from shoal._support.fs import atomic_path
@@ -254,7 +254,7 @@ def list_later(directory: Path, extension: str, known: Iterable[Path], since_ns:
             k for k in keys if os.path.dirname(k) == prefix and k.endswith(extension)
         ):
             found = bucket.describe(key)
-            if found is not None and int(found[1].get("modified_ns", 0)) > since_ns:
+            if found is not None and (read_modified_ns(found[1]) or 0) > since_ns:
                 unknown.append(key)
     return unknown
 

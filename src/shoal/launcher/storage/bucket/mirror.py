@@ -348,7 +348,7 @@ class RunUploader:
         self._notes.refresh()
 
         def is_changed(name: str) -> bool:
-            if not is_script_file(name) or self._notes.seen.get(name) == objects[name].version:
+            if not is_script_file(name) or self._notes.seen.get(name) == objects[name].etag:
                 return False
             return objects[name].time > self._sent_at.get(name, 0.0)
 
@@ -431,7 +431,7 @@ class RunUploader:
             if size_bytes == stored_bytes and is_older:
                 self._sent[name] = stamp
                 self._sent_at[name] = objects[name].time
-                self._notes.seen[name] = objects[name].version
+                self._notes.seen[name] = objects[name].etag
 
     def _list_due(self, now: float, *, only_small: bool) -> list[str]:
         """Return the changed files, other than journals, that are uploaded now."""

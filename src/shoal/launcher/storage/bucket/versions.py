@@ -33,15 +33,15 @@ class VersionKeeper:
             stored, labels = found
             author = labels.get("machine")
             self._notes.refresh()
-            if author != self._machine and self._notes.seen.get(name) != stored.version:
+            if author != self._machine and self._notes.seen.get(name) != stored.etag:
                 if name not in self._notes.from_setup:
-                    digest = hashlib.sha256(repr(stored.version).encode()).hexdigest()[:8]
+                    digest = hashlib.sha256(stored.etag.encode()).hexdigest()[:8]
                     self._bucket.copy(key, _name_version(author or digest, key))
                 elif status.st_size in (0, stored.size_bytes):
                     return  # A set-up has made it again.
                 else:
                     key = _name_version(self._machine, key)
-        own = {"machine": self._machine, "modified_ns": str(status.st_mtime_ns)}
+        own = {"machine": self._machine, "modified": str(status.st_mtime_ns)}
         self._bucket.upload(key, file, own | self._describe_place(name))
 
     def _describe_place(self, name: str) -> dict[str, str]:
