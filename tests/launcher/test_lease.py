@@ -38,7 +38,7 @@ def connect(request, tmp_path):
 
 
 def acquire(store, previous=None):
-    record = LeaseRecord(seconds=SECONDS, address="10.0.0.1:7000", token="a token")
+    record = LeaseRecord(seconds=SECONDS, address="10.0.0.1:7000")
     store.acquire(record, previous or store.read())
     return record
 
@@ -163,6 +163,16 @@ def test_an_outage_expires_nothing(connect, monkeypatch):
         now += 2 * SECONDS
         assert observer.poll().error and observer.view.free_since is None
     assert observer.poll().free_since is None
+
+
+def test_the_holder_knows_why_it_cannot_renew(connect, monkeypatch):
+    store = connect()
+    lease = HeldLease(store, LeaseRecord(seconds=0.05, address="10.0.0.1:7000"), store.read())
+    with monkeypatch.context() as outage:
+        outage.setattr(store, "renew", lambda _: open("/"))  # noqa: SIM115
+        until(lambda: "Is a directory" in lease.renewal_error, "the failed renewal")
+    until(lambda: not lease.renewal_error, "the next renewal")
+    lease.release(0, hands_over=False)
 
 
 def test_unavailable_directory_revokes_nothing(tmp_path):

@@ -92,6 +92,18 @@ def when_at_barrier(registry, name, action):
     threading.Thread(target=wait_and_act).start()
 
 
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [("the keys have expired", "cannot be renewed: the keys have expired"), ("", "taken over")],
+)
+def test_a_refused_claim_of_the_results_names_its_cause(serve, error, reason):
+    served = serve(patience_seconds=0.0)
+    served.handlers.count_valid_seconds = lambda: 0.0
+    served.handlers.find_renewal_error = lambda: error
+    with pytest.raises(ResumableStop, match=reason):
+        served.worker().claim_results(4)
+
+
 def test_client_properties(serve):
     worker = serve(minimum=2, patience_seconds=7.0).worker()
     assert (worker.name, worker.token, worker.advertise) == ("w0", TOKEN, "10.0.0.7")

@@ -10,6 +10,9 @@ OTHER_VERSIONS = "other_versions"
 """Where a run has the versions of a script's files that are not under their own names."""
 WRITERS = "writers"
 """Has an object for each worker whose files may not all be uploaded."""
+JOINS = "joins"
+JOIN_KEY = re.compile(rf"{JOINS}/[0-9a-f]{{16}}/[0-9a-f]{{64}}")
+"""A machine's request for the run's token."""
 SUMMARY = "summary.json"
 RESULTS = ("model.safetensors", "report.html")
 METRICS = r"metrics/[^/]+\.jsonl"
@@ -23,7 +26,7 @@ NOT_A_FILE = re.compile(
     rf"{CHECKPOINTS}({STEP}/.*|files/[0-9a-f]{{64}})|({APPENDED.pattern})\.(\d+-)?\d+"
     r"|(.*/)?(\.(?!metadata\Z).*|/.*)?"
     rf"|(lease|control|uploads)\.json|(agents/[0-9a-f]{{16}}|probes)/[0-9a-f]{{16}}"
-    rf"|{WRITERS}/[a-z]\d+",
+    rf"|{WRITERS}/[a-z]\d+|{JOIN_KEY.pattern}",
     re.DOTALL,
 )
 _FRAMEWORK_CHECKPOINT = re.compile(r"(.*/)?(checkpoint-\d+/.*|[^/]*\.ckpt)", re.DOTALL)

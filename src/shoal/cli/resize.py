@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -43,15 +42,14 @@ def call_run(run: str, route: str, body: dict[str, object]) -> dict[str, Any]:
     from shoal._support.urls import parse_url
     from shoal.distributed.control.client import ControlClient, RequestRejected
     from shoal.errors import UsageError
-    from shoal.launcher.rundir import find_control, read_control
-    from shoal.launcher.storage.bucket.copy import open_run
+    from shoal.launcher.rundir import find_control
+    from shoal.launcher.storage.bucket.copy import find_supervisor
 
-    with open_run(Path(run), files=False, keep=False) as directory:
-        if parse_url(run) and not read_control(directory):
-            raise UsageError(
-                f"{run} is not running. Continue it with `shoal run --resume --run-dir {run} TRAIN.PY`."
-            )
-        address, token = find_control(str(directory))
+    if url := parse_url(run):
+        supervisor = find_supervisor(url)
+        address, token = supervisor.address, supervisor.token
+    else:
+        address, token = find_control(run)
     client = ControlClient(address, token)
     try:
         return client.call(route, body)

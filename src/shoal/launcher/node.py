@@ -20,6 +20,7 @@ from typing import TextIO
 
 from shoal._support.console import LiveDisplay
 from shoal._support.warning_log import add_prefix
+from shoal._support.worker_env import worker_env
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.agent import JoinRefused, NodeAgent
@@ -30,6 +31,7 @@ from shoal.launcher.storage.lease import (
     RENEWALS_PER_LEASE,
     LeaseLost,
     LeaseObserver,
+    LeaseRecord,
     LeaseView,
     Repeater,
     RunStorage,
@@ -105,8 +107,8 @@ def run_node(
     """Run this machine's launcher until the run ends or the machine leaves it. Main thread only.
 
     Args:
-        join: The address and token of the supervisor, or None to start or resume the run. For a run in
-            a bucket, the lease has both, and any value means to wait for another machine.
+        join: The address and token of the supervisor, or None to start or resume the run. A run in
+            a bucket has both from there, and any value means to wait for another machine.
         on_finish: See :meth:`Supervisor.run`.
         workers: See :meth:`Supervisor.run`. Such a launcher cannot be an agent.
     """
@@ -359,7 +361,7 @@ class _Node:
                 raise rundir.RunInUse(config.run_dir)
             return self._report("another machine may hold its lease")
         try:
-            agent.connect(record.address, record.token, record.launch)
+            self._connect(record)
             with self.machine.signals.interruptible():
                 self.storage.prepare_agent(record, has_survivors=bool(agent.processes))
             agent.join(self.storage.find_lease_path(record.launch), is_shared=True)
@@ -373,6 +375,16 @@ class _Node:
         self._become(Role.AGENT)
         self._problem = ""
         self.machine.print(f"Joined the supervisor at {record.address}.")
+
+    def _connect(self, record: LeaseRecord) -> None:
+        """Try the token that this machine has first, so that a takeover waits for no request."""
+        agent = self.agent
+        if known := agent.link.token or worker_env.token:
+            with contextlib.suppress(JoinRefused):
+                return agent.connect(record.address, known, record.launch)
+        with self.machine.signals.interruptible():
+            token = self.storage.request_token(record)
+        agent.connect(record.address, token, record.launch)
 
     def _supervise(self, view: LeaseView) -> NodeResult | None:
         """Take the lease and supervise. Return None if another launcher has the lease, or takes it."""

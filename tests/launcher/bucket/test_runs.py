@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from shoal.cli import main
+from shoal.launcher.storage.bucket.copy import find_supervisor
 from shoal.launcher.storage.bucket.lease import read_lease
 from tests.faults.cluster import BucketCluster, send
 from tests.launcher.bucket.server import KEY_ID, SECRET
@@ -93,6 +94,7 @@ def test_training_outlasts_an_outage_and_ends_only_after_its_uploads(create, s3,
     assert [worker["machine"] for worker in status["workers"]] == ["machine0-0", "machine1-1"]
     assert all(worker["compute_seconds"] > 0 for worker in status["workers"])
     assert main(["resize", url, "2"]) == 0
+    token = find_supervisor(url).token.encode()
     capsys.readouterr()
     (local,) = cluster.disk.glob("machine0-0/runs/s3-*")
     launch_id = read_lease(cluster.bucket)[0].launch
@@ -107,6 +109,7 @@ def test_training_outlasts_an_outage_and_ends_only_after_its_uploads(create, s3,
     assert read_lease(cluster.bucket)[0].launch == launch_id
     assert_exactly_once(cluster)
     assert read_status(url, capsys)["state"] == "finished"
+    assert not any(token in cluster.bucket.read(key)[0] for key in cluster.bucket.list())
     assert main(["report", url]) == 0
     assert main(["run", "--run-dir", url, __file__]) == 2
     assert "already contains a run" in capsys.readouterr().err

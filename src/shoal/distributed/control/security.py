@@ -2,7 +2,7 @@
 
 The client sends a random challenge. The server answers with its own challenge and an HMAC of both,
 keyed by the token. Once the client has verified that, it sends a second HMAC with each request. The
-token itself is never sent.
+token itself is never sent. In a bucket, machines get it by :mod:`shoal.launcher.storage.bucket.admission`.
 
 Both proofs cover the listener's identity, so they hold for one connection to one listener. A program
 that has taken a dead worker's port can neither answer a challenge nor relay it to another worker.

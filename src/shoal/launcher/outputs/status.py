@@ -108,6 +108,8 @@ def _find_script_checkpoint(run_dir: Path, events: list[dict[str, Any]]) -> dict
 
 
 def _ask_supervisor(run_dir: Path) -> dict[str, Any] | None:
+    if not rundir.read_control(run_dir).get("token"):  # A reader of a bucket has none.
+        return None
     try:
         client = ControlClient(*rundir.find_control(str(run_dir)), _ASK_SECONDS)
         with contextlib.closing(client):

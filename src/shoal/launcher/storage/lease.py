@@ -57,7 +57,7 @@ class LeaseLost(ShoalError):
 
 @dataclass(frozen=True, kw_only=True)
 class LeaseRecord:
-    """What the holder of a lease publishes. In a bucket, this is the content of ``lease.json``.
+    """What the holder of a lease publishes. A bucket's ``lease.json`` has all of it but the token.
 
     Attributes:
         launch: Identifies one launcher's time as the supervisor.
@@ -156,6 +156,7 @@ class HeldLease:
 
     Attributes:
         valid_from, valid_until: Between these times on ``clock``, no other launcher has a valid lease.
+        renewal_error: Why the last renewal has not reached the store, if so.
 
     Raises:
         LeaseLost: Another launcher was faster.
@@ -175,6 +176,7 @@ class HeldLease:
         self._clock = clock
         self._has_standby = has_standby
         self.record = record
+        self.renewal_error = ""
         self._is_lost = False
         self._lock = threading.Lock()
         self.valid_until = self._clock() + VALID_FRACTION * record.seconds
@@ -226,7 +228,12 @@ class HeldLease:
             self._store.renew(self.record)
         except LeaseLost:
             self._is_lost = True
+            self.renewal_error = ""
+        except OSError as error:
+            self.renewal_error = str(error)
+            raise
         else:
+            self.renewal_error = ""
             self.valid_until = started + VALID_FRACTION * self.record.seconds
 
 
@@ -317,6 +324,10 @@ class RunStorage(Protocol):
 
     def find_lease_path(self, launch: str) -> Path | None:
         """Return the path that exists as long as a launch's workers may write the run's files."""
+
+    def request_token(self, record: LeaseRecord) -> str:
+        """Return the token of the record's supervisor, or raise ``OSError``."""
+        return record.token
 
     def prepare_agent(self, record: LeaseRecord, *, has_survivors: bool) -> None:
         """Prepare the working directory for workers of the record's supervisor."""

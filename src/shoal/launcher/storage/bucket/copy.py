@@ -7,10 +7,10 @@ import hashlib
 import os
 import shutil
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -18,12 +18,15 @@ from shoal._support.bucket import Bucket, BucketError
 from shoal._support.bucket_keys import is_record
 from shoal._support.fs import write_json
 from shoal._support.urls import parse_url
+from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.storage.bucket import mirror
+from shoal.launcher.storage.bucket.admission import request_token
 from shoal.launcher.storage.bucket.lease import read_lease
 from shoal.launcher.storage.bucket.results import find_results
 from shoal.launcher.storage.directory import publish_address
+from shoal.launcher.storage.lease import NO_LEASE, LeaseRecord
 
 
 def name_directory(url: str, version: str = "") -> str:
@@ -33,40 +36,53 @@ def name_directory(url: str, version: str = "") -> str:
 
 
 @contextlib.contextmanager
-def open_run(
-    run: Path,
-    *,
-    files: bool = True,
-    checkpoints: bool = False,
-    keep: bool = True,
-    cache: Path | None = None,
-) -> Iterator[Path]:
+def open_run(run: Path, *, checkpoints: bool = False, cache: Path | None = None) -> Iterator[Path]:
     """Yield the directory of a run that is given by its path, its name under ``runs/`` or its URL.
 
-    A URL is downloaded. Within the block, that copy has the supervisor's address.
+    A URL's journals and settings are downloaded to ``runs/.copies/``, in place of the last copy.
 
     Args:
-        files: Download the journals and settings.
-        checkpoints: Download the newest checkpoint.
-        keep: Leave the copy in ``runs/.copies/``, in place of the last one. Otherwise it is temporary.
-        cache: A directory for the copy, in which an earlier call may have left unchanged files.
+        checkpoints: Download the newest checkpoint too.
+        cache: Another directory for the copy, in which an earlier call may have left unchanged files.
+            Within the block, it has the run's token if this machine may control the run.
     """
     url = parse_url(run)
     if url is None:
         named = rundir.RUNS / run
         yield named if not os.path.isdir(run) and os.path.isdir(named) else run
         return
-    with contextlib.ExitStack() as stack:
-        if cache is not None:
-            directory = cache
-        elif keep:
-            directory = rundir.RUNS / ".copies" / name_directory(url)
-            shutil.rmtree(directory, ignore_errors=True)  # the URL may hold another run by now
-        else:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        stack.callback(rundir.remove_control, directory)
-        _download_run(url, directory, files=files, checkpoints=checkpoints)
+    directory = cache or rundir.RUNS / ".copies" / name_directory(url)
+    if cache is None:
+        shutil.rmtree(directory, ignore_errors=True)  # the URL may hold another run by now
+    _download_run(url, directory, checkpoints=checkpoints)
+    if cache is not None:
+        with contextlib.suppress(UsageError):  # The files show most of a run's state.
+            publish_address(directory, find_supervisor(url))
+    try:
         yield directory
+    finally:
+        rundir.remove_control(directory)
+
+
+def find_supervisor(url: str) -> LeaseRecord:
+    """Return the lease of a running fleet with its token, or raise ``UsageError``."""
+    with _reading(url) as bucket:
+        lease, _ = read_lease(bucket) or (NO_LEASE, None)
+    if lease.exit_code is not None or not lease.address:
+        raise UsageError(
+            f"{url} is not running. Continue it with `shoal run --resume --run-dir {url} TRAIN.PY`."
+        )
+    try:
+        return replace(lease, token=worker_env.token or request_token(url, lease.launch))
+    except BucketError as error:
+        raise UsageError(
+            f"Cannot write to {url}: {error}. To control the run, use keys that may write there, "
+            "or set its SHOAL_TOKEN."
+        ) from None
+    except TimeoutError as error:
+        raise UsageError(
+            f"The supervisor of {url} does not answer: {error}. See `shoal status {url}`."
+        ) from None
 
 
 def fetch_study(study: Path) -> Path:
@@ -96,25 +112,24 @@ def _reading(url: str) -> Iterator[Bucket]:
         raise UsageError(f"Cannot read {url}: {error}.") from None
 
 
-def _download_run(url: str, directory: Path, *, files: bool, checkpoints: bool) -> None:
+def _download_run(url: str, directory: Path, *, checkpoints: bool) -> None:
     with _reading(url) as bucket:
         objects = bucket.list()
         lease, renewed = read_lease(bucket) or (None, None)
         read_at = time.time()
         if lease is None and "events.jsonl" not in objects:
             raise UsageError(f"{url} contains no run. Pass the URL that was its --run-dir.")
-        if files:
-            mirror.download_files(bucket, objects, directory, _is_read_by_commands)
+        mirror.download_files(bucket, objects, directory, _is_read_by_commands)
         if checkpoints:
             mirror.download_checkpoints(bucket, objects, directory, partial(print, file=sys.stderr))
         state = {"error": "", "checkpoint": mirror.find_durable_checkpoint(bucket, objects)}
-        events = rundir.read_events(directory) if files and "events.jsonl" in objects else []
+        events = rundir.read_events(directory) if "events.jsonl" in objects else []
         state["results"] = find_results(url, objects, events)
     if lease and renewed:
         is_held = lease.exit_code is None and read_at - renewed.time < lease.seconds + 1
         state |= {"error": lease.upload_error, "is_held": is_held}
     write_json(directory / rundir.UPLOADS_FILE, state)
-    if lease and lease.address and (lease.exit_code is None or lease.is_handed_over):
+    if lease and lease.address and not lease.has_ended:
         publish_address(directory, lease)
 
 

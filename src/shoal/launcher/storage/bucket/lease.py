@@ -2,6 +2,7 @@
 
 It is the object ``lease.json``, and every write to it is conditional on the version that the writer saw
 last. So of the launchers that try to take it one succeeds, and the earlier holder's next renewal fails.
+It lacks the record's token, which a machine gets through :mod:`.admission`.
 An agent's heartbeat is the object ``agents/LAUNCH/AGENT``.
 """
 
@@ -10,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from dataclasses import asdict, fields
+from dataclasses import fields
 from typing import Any
 
 from shoal._support.bucket import WRITE_INTERVAL_SECONDS, Bucket, StoredObject, WriteConflict
@@ -20,6 +21,7 @@ from shoal.launcher.storage.lease import LeaseLost, LeaseRecord, StoredLease
 LEASE_KEY = "lease.json"
 AGENTS = "agents"
 HEARTBEAT_KEY = re.compile(rf"{AGENTS}/[0-9a-f]{{16}}/[0-9a-f]{{16}}")
+_STORED_FIELDS = [item.name for item in fields(LeaseRecord) if item.name != "token"]
 
 
 def read_lease(bucket: Bucket) -> tuple[LeaseRecord, StoredObject] | None:
@@ -28,9 +30,7 @@ def read_lease(bucket: Bucket) -> tuple[LeaseRecord, StoredObject] | None:
         return None
     try:
         values = json.loads(found[0])
-        known = {
-            item.name: values[item.name] for item in fields(LeaseRecord) if item.name in values
-        }
+        known = {name: values[name] for name in _STORED_FIELDS if name in values}
         return LeaseRecord(**known | {"launch": values["launch"]}), found[1]
     except (ValueError, TypeError, KeyError):
         raise UsageError(
@@ -70,7 +70,7 @@ class BucketLease:
         self.renew(record)
 
     def renew(self, record: LeaseRecord) -> None:
-        content = json.dumps(asdict(record)).encode()
+        content = json.dumps({name: getattr(record, name) for name in _STORED_FIELDS}).encode()
         try:
             self._version = self._bucket.replace(LEASE_KEY, content, self._version)
         except WriteConflict:

@@ -12,19 +12,20 @@ import secrets
 import shutil
 import threading
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from pathlib import Path
 
 from shoal._support.bucket import Bucket, BucketError, StoredObject
-from shoal._support.bucket_keys import WRITERS, is_record, is_script_file
+from shoal._support.bucket_keys import JOIN_KEY, WRITERS, is_record, is_script_file
 from shoal._support.file_versions import shorten
 from shoal._support.locks import try_lock
 from shoal._support.upload_notes import UploadNotes
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.storage.bucket import mirror
+from shoal.launcher.storage.bucket import admission, mirror
 from shoal.launcher.storage.bucket.copy import name_directory
-from shoal.launcher.storage.bucket.lease import AGENTS, HEARTBEAT_KEY, BucketLease, check_holder
+from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, BucketLease, check_holder
 from shoal.launcher.storage.bucket.results import find_results
 from shoal.launcher.storage.directory import publish_address
 from shoal.launcher.storage.lease import (
@@ -32,6 +33,7 @@ from shoal.launcher.storage.lease import (
     LeaseLost,
     LeaseObserver,
     LeaseRecord,
+    Repeater,
     RunStorage,
 )
 
@@ -73,7 +75,9 @@ class BucketStorage(RunStorage):
         self.patience_seconds = patience_seconds
         self.print_line = print_line
 
+        admission.load_cipher()  # A missing library is refused at the start.
         self.lease = BucketLease(bucket)
+        self._admitting = contextlib.ExitStack()
         self._launch = ""
         self._held: HeldLease | None = None
         self._uploader: mirror.RunUploader | None = None
@@ -90,7 +94,11 @@ class BucketStorage(RunStorage):
             raise UsageError(f"Cannot read {self.bucket.url}: {error}.") from None
         rundir.check_resume(self.bucket.url, exists, config.resume, "continue or join")
 
+    def request_token(self, record: LeaseRecord) -> str:
+        return admission.request_token(self.bucket.url, record.launch)
+
     def prepare_agent(self, record: LeaseRecord, *, has_survivors: bool) -> None:
+        self._admitting.close()
         self._held = None
         if not (has_survivors or self._holds(record.launch)):
             objects = self.bucket.list()
@@ -105,6 +113,10 @@ class BucketStorage(RunStorage):
     def prepare_supervisor(
         self, lease: HeldLease, previous: str, *, has_survivors: bool, is_wanted: Callable[[], bool]
     ) -> None:
+        self._admitting.close()
+        answer = partial(admission.answer_requests, self.bucket, lease.record)
+        answers = Repeater(answer, lambda: admission.ANSWER_SECONDS)
+        self._admitting.callback(answers.close, wait=False)
         self._held = lease
         self._is_wanted = lambda _name: False
         # Files of the last launch may not have been uploaded. Older ones were superseded.
@@ -123,8 +135,9 @@ class BucketStorage(RunStorage):
         def catch_up() -> None:
             try:
                 uploader.restore(lambda name: mirror.is_input(name) and is_script_file(name))
-                for key in filter(HEARTBEAT_KEY.fullmatch, objects):
-                    if not key.startswith(f"{AGENTS}/{lease.record.launch}"):
+                for key in objects:
+                    is_a_launchs = HEARTBEAT_KEY.fullmatch(key) or JOIN_KEY.fullmatch(key)
+                    if is_a_launchs and key.split("/")[1] != lease.record.launch:
                         self.bucket.delete(key)
             except OSError as error:
                 self.print_line(f"Some of the script's earlier files were not downloaded: {error}")
@@ -193,6 +206,7 @@ class BucketStorage(RunStorage):
             wait()
 
     def close(self) -> None:
+        self._admitting.close()
         notes = UploadNotes(self.directory)
         if paths := notes.take_inputs():
             # A vocabulary is usually nearer to the top than the files of a data set.
