@@ -19,7 +19,6 @@ from typing import Any, BinaryIO
 from shoal._support.aws_login import find_login
 from shoal._support.fs import atomic_path
 from shoal._support.parallel import map_in_threads
-from shoal._support.progress import note_progress
 from shoal.errors import ResumableStop, UsageError
 
 WRITE_INTERVAL_SECONDS = 1.0
@@ -200,7 +199,6 @@ class Bucket:
             with atomic_path(path) as temporary, temporary.open("wb") as file:
                 for chunk in self.download(key):
                     file.write(chunk)
-                    note_progress()
 
     def upload(
         self, key: str, content: bytes | BinaryIO, labels: dict[str, str] | None = None

@@ -10,6 +10,9 @@ OTHER_VERSIONS = "other_versions"
 """Where a run has the versions of a script's files that are not under their own names."""
 WRITERS = "writers"
 """Has an object for each worker whose files may not all be uploaded."""
+WRITER_KEY = re.compile(rf"{WRITERS}/[a-z]\d+")
+MARK = ".first-launch"
+"""See :mod:`shoal._support.run_objects`."""
 JOINS = "joins"
 JOIN_KEY = re.compile(rf"{JOINS}/[0-9a-f]{{16}}/[0-9a-f]{{64}}")
 """A machine's request for the run's token."""
@@ -20,13 +23,20 @@ _JOURNAL = rf"events\.jsonl|{METRICS}|logged/[^/]+\.jsonl"
 APPENDED = re.compile(rf"{_JOURNAL}|logs/[^/]+\.log")
 CHECKPOINTS = r"([\w-]+/)*checkpoints/((group|fleet)-\d+/)*"
 STEP = r"step-\d{12}"
-# shoal's checkpoints, a journal's later parts, hidden files, and what only the launchers use.
-# A checkpoint of torch.distributed.checkpoint needs its hidden `.metadata`.
-NOT_A_FILE = re.compile(
+_CHECKPOINT_OR_PART = (
     rf"{CHECKPOINTS}({STEP}/.*|files/[0-9a-f]{{64}})|({APPENDED.pattern})\.(\d+-)?\d+"
-    r"|(.*/)?(\.(?!metadata\Z).*|/.*)?"
-    rf"|(lease|control|uploads)\.json|(agents/[0-9a-f]{{16}}|probes)/[0-9a-f]{{16}}"
-    rf"|{WRITERS}/[a-z]\d+|{JOIN_KEY.pattern}",
+)
+_LAUNCHERS = (
+    rf"(lease|control|uploads)\.json|(agents/[0-9a-f]{{16}}|probes)/[0-9a-f]{{16}}"
+    rf"|{JOIN_KEY.pattern}"
+)
+# A checkpoint of torch.distributed.checkpoint needs its hidden `.metadata`.
+_HIDDEN = r"(.*/)?(\.(?!metadata\Z).*|/.*)?"
+NOT_A_FILE = re.compile(
+    rf"{_CHECKPOINT_OR_PART}|{_HIDDEN}|{_LAUNCHERS}|{WRITER_KEY.pattern}", re.DOTALL
+)
+_SHOALS = re.compile(
+    rf"{_CHECKPOINT_OR_PART}|{APPENDED.pattern}|(run|advice)\.json|{WRITER_KEY.pattern}|\.saves/.*",
     re.DOTALL,
 )
 _FRAMEWORK_CHECKPOINT = re.compile(r"(.*/)?(checkpoint-\d+/.*|[^/]*\.ckpt)", re.DOTALL)
@@ -43,6 +53,17 @@ _NAMED_AS_MODEL = re.compile(
 def is_record(name: str) -> bool:
     """Return whether a file is one of shoal's journals or settings, which a resume or a report reads."""
     return bool(re.fullmatch(rf"{_JOURNAL}|(run|advice)\.json", name))
+
+
+def is_shoals(key: str) -> bool:
+    """Return whether a key is that of a journal, a log, a checkpoint or a record of shoal's own."""
+    return bool(_SHOALS.fullmatch(key))
+
+
+def is_reserved(key: str) -> bool:
+    """Return whether a new run could take an object with this key for its own, or replace it."""
+    is_below = key.startswith((f"{EXTERNAL_FILES}/", f"{OTHER_VERSIONS}/"))
+    return is_below or is_shoals(key) or key in (*RESULTS, SUMMARY, MARK, "claims.jsonl")
 
 
 def is_script_file(name: str) -> bool:

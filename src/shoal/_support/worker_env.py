@@ -21,6 +21,7 @@ SUPERVISOR_FILE_VARIABLE = "SHOAL_SUPERVISOR_FILE"
 LEASE_VARIABLE = "SHOAL_LEASE"
 RUN_DIR_VARIABLE = "SHOAL_RUN_DIR"
 BUCKET_URL_VARIABLE = "SHOAL_BUCKET_URL"
+BUCKET_SOCKET_VARIABLE = "SHOAL_BUCKET_SOCKET"
 RESUME_VARIABLE = "SHOAL_RESUME"
 RUN_FILES_VARIABLE = "SHOAL_RUN_FILES"
 CHECKPOINT_SECONDS_VARIABLE = "SHOAL_CHECKPOINT_SECONDS"
@@ -120,6 +121,11 @@ class WorkerEnvironment:
     @property
     def bucket_url(self) -> str:
         return self._variables.get(BUCKET_URL_VARIABLE, "")
+
+    @property
+    def bucket_socket(self) -> str:
+        """Where the launcher takes requests to the bucket."""
+        return self._variables.get(BUCKET_SOCKET_VARIABLE, "")
 
     @property
     def is_resume(self) -> bool:

@@ -115,6 +115,7 @@ def run_node(
     with contextlib.ExitStack() as stack:
         if config.bucket_url:
             from shoal._support.bucket import Bucket
+            from shoal._support.bucket_requests import serve_requests
             from shoal.launcher.storage.bucket.storage import BucketStorage, claim_directory
 
             bucket = Bucket(config.bucket_url)
@@ -124,6 +125,7 @@ def run_node(
 
             # A machine that a scheduler adds to the run must outlast an outage.
             bucket.check(config.gather_seconds if join or config.auto_resume else 0.0, print_line)
+            stack.enter_context(serve_requests(bucket))
             config = replace(config, run_dir=stack.enter_context(claim_directory(bucket.url)))
             storage = BucketStorage(bucket, config.run_dir, config.patience_seconds, print_line)
         else:

@@ -4,6 +4,8 @@ from types import SimpleNamespace
 import pytest
 from obstore.store import MemoryStore
 
+from shoal._support.bucket import Bucket
+from shoal._support.bucket_requests import serve_requests
 from tests.launcher.bucket.server import BUCKET, serve_s3
 
 
@@ -20,7 +22,8 @@ def memory_url(monkeypatch):
     monkeypatch.setattr("shoal._support.bucket.find_login", lambda: SimpleNamespace(settings={}))
     monkeypatch.setattr("obstore.store.from_url", lambda *_, **__: store)
     monkeypatch.setattr("shoal._support.bucket.WRITE_INTERVAL_SECONDS", 0.0)
-    return "s3://memory/run"
+    with serve_requests(Bucket("s3://memory/run")):  # This process also acts as its workers.
+        yield "s3://memory/run"
 
 
 @pytest.fixture

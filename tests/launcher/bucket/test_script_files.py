@@ -434,7 +434,7 @@ def test_the_end_names_what_the_bucket_lacks(tmp_path, memory_url):
         ("net.pt out/training_args.bin", "net.pt"),
     ],
 )
-def test_the_model_among_the_objects(keys, model):
+def test_the_model_among_the_objects(memory_url, keys, model):
     objects = {f"external-files/{k}": StoredObject(1, n, {}) for n, k in enumerate(keys.split())}
     assert find_results("s3://b/r", objects, [])["model"] == f"s3://b/r/external-files/{model}"
 

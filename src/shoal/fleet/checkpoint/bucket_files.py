@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from shoal._support import upload_notes
-from shoal._support.bucket import Bucket, BucketError
+from shoal._support.bucket import BucketError
+from shoal._support.bucket_requests import WorkerBucket
 from shoal._support.saved_files import find_saved_files
 from shoal._support.upload_notes import UploadNotes
 from shoal._support.worker_env import worker_env
@@ -20,9 +21,9 @@ from shoal._support.worker_env import worker_env
 _log = logging.getLogger(__name__)
 
 
-def find_bucket() -> Bucket | None:
+def find_bucket() -> WorkerBucket | None:
     """Return the run's bucket, if it has one."""
-    return Bucket(url) if (url := worker_env.bucket_url) else None
+    return WorkerBucket(url) if (url := worker_env.bucket_url) else None
 
 
 def name_key(path: Path) -> str:

@@ -18,14 +18,16 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from shoal._support import file_events
-from shoal._support.bucket import Bucket, BucketError, StoredObject, read_modified_ns
+from shoal._support.bucket import BucketError, StoredObject, read_modified_ns
 from shoal._support.bucket_keys import (
     EXTERNAL_FILES,
     OTHER_VERSIONS,
+    WRITER_KEY,
     WRITERS,
     is_framework_checkpoint,
     is_script_output,
 )
+from shoal._support.bucket_requests import WorkerBucket
 from shoal._support.file_versions import continue_log, find_writers, flush_files, is_log
 from shoal._support.fs import atomic_path
 from shoal._support.parallel import map_in_threads
@@ -65,7 +67,7 @@ def follow_role(saved: SavedFiles, *, is_primary: bool) -> bool:
             for path in list(saved.from_setup):
                 saved.claim_setup_file(path)
             return False
-        bucket = Bucket(saved.url)
+        bucket = WorkerBucket(saved.url)
         if not worker_env.has_groups:  # Each group's first worker starts as a primary.
             is_handed_over = wait_for_writers(bucket, Role.PRIMARY, _HANDOVER_SECONDS)
         saved.has_predecessor = True
@@ -81,15 +83,16 @@ def follow_role(saved: SavedFiles, *, is_primary: bool) -> bool:
     return not is_handed_over
 
 
-def list_writers(bucket: Bucket, role: Role) -> dict[str, StoredObject]:
+def list_writers(bucket: WorkerBucket, role: Role) -> dict[str, StoredObject]:
     """Return the objects of the other machines' workers that have this role."""
     own = UploadNotes(worker_env.require_run_dir()).read_roles()
-    keys = (key for key in bucket.list(WRITERS) if key.rpartition("/")[2] not in own)
+    writers = filter(WRITER_KEY.fullmatch, bucket.list(WRITERS))
+    keys = (key for key in writers if key.rpartition("/")[2] not in own)
     found = {key: bucket.read(key) for key in keys}
     return {key: each[1] for key, each in found.items() if each and each[0] == role.encode()}
 
 
-def wait_for_writers(bucket: Bucket, role: Role, seconds: float = float("inf")) -> bool:
+def wait_for_writers(bucket: WorkerBucket, role: Role, seconds: float = float("inf")) -> bool:
     """Wait until no worker of another machine has this role, or that machine has vanished.
 
     Returns:
@@ -114,9 +117,9 @@ def wait_for_writers(bucket: Bucket, role: Role, seconds: float = float("inf")) 
     return False
 
 
-def download_earlier_files(saved: SavedFiles, bucket: Bucket, *, is_limited: bool) -> None:
+def download_earlier_files(saved: SavedFiles, bucket: WorkerBucket, *, is_limited: bool) -> None:
     """Download all but a trainer's checkpoints, which this worker replaces and rotates by name."""
-    objects = {key: each for key, each in bucket.list().items() if is_script_output(key)}
+    objects = {key: each for key, each in bucket.list_all().items() if is_script_output(key)}
     saved.notes.refresh()
     new = {key: each for key, each in objects.items() if saved.notes.seen.get(key) != each.etag}
     if saved.has_trainer:
@@ -139,7 +142,7 @@ def _choose_smallest(objects: Mapping[str, StoredObject]) -> list[str]:
     return chosen
 
 
-def _continue_file(saved: SavedFiles, bucket: Bucket, key: str) -> None:
+def _continue_file(saved: SavedFiles, bucket: WorkerBucket, key: str) -> None:
     """A file that is newer here stays, since its upload is to come, unless a set-up has made it."""
     if (found := bucket.describe(key)) is None:
         return
@@ -182,15 +185,12 @@ def _read_time_ns(stored: StoredObject, labels: Mapping[str, str]) -> int:
     return read_modified_ns(labels) or int(1e9 * (stored.time - 1))
 
 
-def _download(bucket: Bucket, key: str, draft: Path, modified_ns: int) -> None:
-    with draft.open("wb") as file:
-        for chunk in bucket.download(key):
-            file.write(chunk)
-            note_progress()
+def _download(bucket: WorkerBucket, key: str, draft: Path, modified_ns: int) -> None:
+    bucket.download_to(key, draft)
     os.utime(draft, ns=(modified_ns, modified_ns))
 
 
-def download_if_newer(bucket: Bucket, key: str, path: Path) -> None:
+def download_if_newer(bucket: WorkerBucket, key: str, path: Path) -> None:
     """Replace ``path`` with the object, if that exists and was written later.
 
     Raises:
@@ -218,7 +218,7 @@ def download_remaining_files(saved: SavedFiles | None) -> None:
     """After training, give the primary what it has left out when it took over. The script may load it."""
     if saved is not None and saved.role is Role.PRIMARY and saved.has_predecessor:
         try:
-            bucket = Bucket(saved.url)
+            bucket = WorkerBucket(saved.url)
             wait_for_writers(bucket, Role.FORMER)
             download_earlier_files(saved, bucket, is_limited=False)
             saved.has_predecessor = False

@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from shoal._support.bucket import Bucket, BucketError, read_modified_ns
+from shoal._support.bucket import BucketError, read_modified_ns
 from shoal._support.bucket_keys import OTHER_VERSIONS
+from shoal._support.bucket_requests import WorkerBucket
 from shoal._support.file_versions import read_version, shorten
 from shoal._support.fs import atomic_path
 from shoal._support.locks import holding_lock, try_lock
@@ -230,7 +231,7 @@ def warn_if_best_is_missing(path: Path, known: Iterable[Path]) -> None:
         )
 
 
-def _may_be_in_bucket(bucket: Bucket | None, path: Path, known: Iterable[Path]) -> bool:
+def _may_be_in_bucket(bucket: WorkerBucket | None, path: Path, known: Iterable[Path]) -> bool:
     """A checkpoint that the resumed state does not know has replaced it, and training will repeat that."""
     if bucket is None:
         return False

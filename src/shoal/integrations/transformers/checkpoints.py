@@ -23,7 +23,8 @@ from filelock import FileLock
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from shoal._support.bucket import Bucket, BucketError
+from shoal._support.bucket import BucketError
+from shoal._support.bucket_requests import WorkerBucket
 from shoal._support.file_versions import shorten
 from shoal._support.fs import atomic_path
 from shoal._support.upload_notes import Role, name_key
@@ -205,7 +206,7 @@ def _list_files(directory: Path) -> list[str]:
     return sorted(names, key=lambda name: name == TRAINER_STATE_NAME)
 
 
-def _list_stored(bucket: Bucket, output_dir: Path) -> dict[str, int]:
+def _list_stored(bucket: WorkerBucket, output_dir: Path) -> dict[str, int]:
     """Return the keys of the checkpoints' files, with their steps."""
     prefix = bucket_files.name_key(output_dir / PREFIX_CHECKPOINT_DIR)
     pattern = re.compile(rf"{re.escape(prefix)}-(\d+)/.*", re.DOTALL)

@@ -26,7 +26,7 @@ import re
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -46,13 +46,14 @@ from shoal._support.bucket_keys import (
     WRITERS,
     is_record,
     is_script_file,
-    is_script_output,
+    is_shoals,
 )
 from shoal._support.file_versions import is_log
 from shoal._support.fs import atomic_path, write_json
 from shoal._support.history import read_generation
 from shoal._support.journal import has_writer
 from shoal._support.parallel import map_in_threads
+from shoal._support.run_objects import RunObjects
 from shoal._support.upload_notes import Role, UploadNotes, read_stamp
 from shoal.errors import UsageError
 from shoal.launcher.rundir import MANIFEST, UPLOADS_FILE, is_complete
@@ -84,12 +85,14 @@ def is_input(name: str) -> bool:
     return is_inside or is_record(name) or name == SUMMARY
 
 
-def list_manifests(objects: Iterable[str]) -> dict[PurePosixPath, list[str]]:
+def list_manifests(objects: Collection[str]) -> dict[PurePosixPath, list[str]]:
     """Return the manifests' keys, oldest first, for each directory of checkpoints."""
     found: dict[PurePosixPath, list[str]] = {}
     for key in sorted(objects):
         if re.fullmatch(rf"{CHECKPOINTS}{STEP}/{MANIFEST}", key):
-            found.setdefault(PurePosixPath(key).parents[1], []).append(key)
+            above = PurePosixPath(key).parents
+            if not any(f"{each}/lease.json" in objects for each in above):  # or it is another run's
+                found.setdefault(above[1], []).append(key)
     return found
 
 
@@ -105,6 +108,7 @@ def download_files(
 ) -> None:
     """Download the run's files. One that is newer here is kept, because its upload may have failed."""
     generations = _find_generations(objects)
+    wanted = RunObjects(bucket).select({key: objects[key] for key in filter(select, objects)})
 
     def download(name: str) -> None:
         path = directory / name
@@ -138,7 +142,7 @@ def download_files(
 
     with ThreadPoolExecutor(8) as pool:
         for is_index in (False, True):
-            names = (n for n in filter(select, objects) if n.endswith(_INDEX_SUFFIXES) == is_index)
+            names = (n for n in wanted if n.endswith(_INDEX_SUFFIXES) == is_index)
             list(pool.map(download, names))
 
 
@@ -170,7 +174,7 @@ def _list_parts(name: str, generation: int, objects: Mapping[str, StoredObject])
 
 
 def download_checkpoints(
-    bucket: Bucket, objects: Iterable[str], directory: Path, print_line: Callable[[str], None]
+    bucket: Bucket, objects: Collection[str], directory: Path, print_line: Callable[[str], None]
 ) -> set[str]:
     """Download the newest intact checkpoint of the run, or of each group. Return the damaged files' keys."""
     damaged: set[str] = set()
@@ -288,7 +292,8 @@ class RunUploader:
         self._sent_at: dict[str, float] = {}
         self._sent_generations: dict[str, int] = {}
         self._notes = UploadNotes(directory)
-        self._versions = VersionKeeper(bucket, self._notes)
+        self._own = RunObjects(bucket)
+        self._versions = VersionKeeper(bucket, self._own, self._notes)
         self._pacing = UploadPacing()
         self._file_locks: dict[str, threading.Lock] = {}
         self._gone_since: dict[str, float] = {}
@@ -428,7 +433,7 @@ class RunUploader:
                 objects[key].size_bytes for key in _list_parts(name, generation, objects)
             )
             is_older = APPENDED.fullmatch(name) or modified_ns / 1e9 <= objects[name].time
-            if size_bytes == stored_bytes and is_older:
+            if size_bytes == stored_bytes and is_older and self._own.owns(name, objects[name]):
                 self._sent[name] = stamp
                 self._sent_at[name] = objects[name].time
                 self._notes.seen[name] = objects[name].etag
@@ -483,7 +488,8 @@ class RunUploader:
 
     def _delete(self, name: str) -> None:
         self.check_lease()
-        self.bucket.delete(_name_key(name))
+        if self._own.describe(_name_key(name)) is not None:
+            self.bucket.delete(_name_key(name))
         self._sent.pop(name, None)
         if name in self._notes.obsolete:
             self._notes.note_obsolete(name, is_obsolete=False)
@@ -563,10 +569,10 @@ class RunUploader:
             stamp = self._upload_parts(name)
         else:
             with _PausingFile(path, threading.Lock() if is_record(name) else self._urgent) as file:
-                if is_script_output(name):
-                    self._versions.upload(name, _name_key(name), file)
-                else:
+                if is_shoals(name):
                     self.bucket.upload(_name_key(name), file)
+                else:
+                    self._versions.upload(name, _name_key(name), file)
         self._sent[name] = stamp
         self._sent_at[name] = time.time() + 1  # The store's times can be rounded to seconds.
 
@@ -611,7 +617,7 @@ class RunUploader:
         paths = self.directory.glob(f"**/step-*/{MANIFEST}")
         found = {}
         with contextlib.suppress(FileNotFoundError):  # it was pruned or replaced just now
-            local = list_manifests(path.relative_to(self.directory).as_posix() for path in paths)
+            local = list_manifests([path.relative_to(self.directory).as_posix() for path in paths])
             for keys in local.values():
                 for key in reversed(keys):
                     manifest = (self.directory / key).read_bytes()
@@ -688,7 +694,8 @@ class RunUploader:
         cutoff = min((objects[key].time for key in kept if key in objects), default=0.0)
         referenced = _list_referenced(parent, (manifests[key] for key in kept))
         for key, item in objects.items():
-            if key.startswith(f"{parent}/files/") and key not in referenced and item.time < cutoff:
+            is_file = key.startswith(f"{parent}/files/") and is_shoals(key)
+            if is_file and key not in referenced and item.time < cutoff:
                 self.bucket.delete(key)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import re
 import secrets
 import shutil
 import threading
@@ -16,11 +17,20 @@ from functools import partial
 from pathlib import Path
 
 from shoal._support.bucket import Bucket, BucketError, StoredObject
-from shoal._support.bucket_keys import JOIN_KEY, WRITERS, is_record, is_script_file
+from shoal._support.bucket_keys import (
+    JOIN_KEY,
+    MARK,
+    WRITER_KEY,
+    WRITERS,
+    is_record,
+    is_reserved,
+    is_script_file,
+)
 from shoal._support.file_versions import shorten
 from shoal._support.locks import try_lock
+from shoal._support.run_objects import RunObjects
 from shoal._support.upload_notes import UploadNotes
-from shoal.errors import UsageError
+from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.storage.bucket import admission, mirror
@@ -39,6 +49,7 @@ from shoal.launcher.storage.lease import (
 
 _MODEL = "model.safetensors"
 _NAMED_FILES = 5
+_JOURNAL_START = re.compile(rb'\{"(kind": ?"start", ?"time|thinned)":')
 _LAUNCH_FILE = ".launch"  # the launch whose files the local directory holds
 _UNSENT_FILE = ".unsent"  # exists if the last of them could not be uploaded
 
@@ -77,6 +88,7 @@ class BucketStorage(RunStorage):
 
         admission.load_cipher()  # A missing library is refused at the start.
         self.lease = BucketLease(bucket)
+        self._own = RunObjects(bucket)
         self._admitting = contextlib.ExitStack()
         self._launch = ""
         self._held: HeldLease | None = None
@@ -85,14 +97,38 @@ class BucketStorage(RunStorage):
         self._earlier_model: object = None
 
     def check_start(self, config: LaunchConfig) -> None:
-        if config.auto_resume:
-            return
+        url = self.bucket.url
         try:
-            is_active = self.lease.read().record.exit_code is None
-            exists = is_active or self.bucket.read("events.jsonl") is not None
+            exists = self._holds_run()
+            taken = [] if exists else self._list_taken_names()
         except BucketError as error:
-            raise UsageError(f"Cannot read {self.bucket.url}: {error}.") from None
-        rundir.check_resume(self.bucket.url, exists, config.resume, "continue or join")
+            kind = ResumableStop if config.auto_resume else UsageError
+            raise kind(f"Cannot read {url}: {error}.") from None
+        if taken:
+            raise UsageError(
+                f"{url} holds no run, but has {_name_some(taken)}, which a run would replace or take "
+                "for its own. Choose another --run-dir."
+            )
+        if not config.auto_resume:
+            rundir.check_resume(url, exists, config.resume, "continue or join")
+
+    def _holds_run(self) -> bool:
+        lease = self.lease.read().record
+        if lease.exit_code is None:
+            return True
+        found = self.bucket.describe("events.jsonl")
+        if found is None or lease.launch:
+            return found is not None
+        # The lease was deleted, or the journal is another program's.
+        start = next(self.bucket.download("events.jsonl"), b"")
+        return bool(_JOURNAL_START.match(start))
+
+    def _list_taken_names(self) -> list[str]:
+        """A launch that ended before its first step may have left objects, and its mark."""
+        reserved = {key: each for key, each in self.bucket.list().items() if is_reserved(key)}
+        if self._own.has_mark():
+            return sorted(reserved.keys() - self._own.select(reserved) - {MARK})
+        return sorted(reserved)
 
     def request_token(self, record: LeaseRecord) -> str:
         return admission.request_token(self.bucket.url, record.launch)
@@ -123,6 +159,7 @@ class BucketStorage(RunStorage):
         if not (has_survivors or self._holds(previous) or self._holds(lease.record.launch)):
             self._empty_directory()
         objects = self.bucket.list()
+        self._own.write_mark(objects)
         self._earlier_model = objects.get(_MODEL)
         uploader = self._upload_for(lease.record.launch)
         uploader.restore(is_record if has_survivors else mirror.is_input)
@@ -186,14 +223,13 @@ class BucketStorage(RunStorage):
                 "the script's end again."
             )
         with contextlib.suppress(BucketError):  # Those of machines that have vanished earlier stay.
-            for key in objects:
-                if key.startswith(f"{WRITERS}/") and not is_script_file(key):
-                    self.bucket.delete(key)
-        if "model" not in find_results(url, objects, []):
-            self.print_line(
-                f"Warning: {url} has no file of weights, other than any checkpoints of shoal's own. "
-                "The script has saved none, or has saved them to a cache or a temporary directory."
-            )
+            for key in filter(WRITER_KEY.fullmatch, objects):
+                self.bucket.delete(key)
+            if "model" not in find_results(url, objects, []):
+                self.print_line(
+                    f"Warning: {url} has no file of weights, other than any checkpoints of shoal's own. "
+                    "The script has saved none, or has saved them to a cache or a hidden directory."
+                )
         return ""
 
     def _list_after_uploads(self, wait: Callable[[], None]) -> dict[str, StoredObject]:
@@ -229,7 +265,8 @@ class BucketStorage(RunStorage):
         if self._uploader is not None:
             self._uploader.close()
             self._uploader = None
-        if (directory / _UNSENT_FILE).exists():
+        is_foreign = any(directory.glob("*")) and not (directory / _LAUNCH_FILE).exists()
+        if is_foreign or (directory / _UNSENT_FILE).exists():
             kept = directory.with_name(f"{directory.name}~{secrets.token_hex(4)}")
             directory.rename(kept)
             self.print_line(f"The run has continued without the files that are now in {kept}.")
@@ -258,5 +295,9 @@ class BucketStorage(RunStorage):
 
 
 def _name_files(paths: list[Path]) -> str:
-    names = ", ".join(str(shorten(path)) for path in paths[:_NAMED_FILES])
-    return f"{names} and {len(paths) - _NAMED_FILES} more" if paths[_NAMED_FILES:] else names
+    return _name_some([str(shorten(path)) for path in paths])
+
+
+def _name_some(names: list[str]) -> str:
+    first = ", ".join(names[:_NAMED_FILES])
+    return f"{first} and {len(names) - _NAMED_FILES} more" if names[_NAMED_FILES:] else first
