@@ -10,7 +10,7 @@ from shoal._released import ReleasedPathFinder
 from shoal._support.lazy import export_lazily
 from shoal._support.warning_log import install_handler
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 sys.meta_path.insert(0, ReleasedPathFinder())
 install_handler()

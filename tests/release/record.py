@@ -1,17 +1,13 @@
 """Record the fixtures. Run this with release 0.7.0 (commit 161bf3a4) installed, never a later one:
 
-    python -m tests.release.record [interface] [stored_runs]
+    python -m tests.release.record
 
 The archives hold files that the release wrote, and the JSON files the results it got from them.
 The fixtures of an earlier release come from this file as it was in the release after it.
 """
 
 import contextlib
-import importlib
-import inspect
 import json
-import pkgutil
-import re
 import shutil
 import socket
 import sys
@@ -22,7 +18,6 @@ from pathlib import Path
 import shoal
 from shoal._support.bucket import Bucket
 from tests.release import scenarios, stored_runs
-from tests.release.interface import describe_commands, describe_signature
 from tests.release.scenarios import PROGRAMS
 
 RELEASE = "0.7.0"
@@ -60,37 +55,6 @@ def save_archive(name, compression="gz"):
                 absent = roots[1:] if path.match("checkpoints/files/*") else roots
                 assert not any(str(root).encode() in path.read_bytes() for root in absent), path
             archive.add(path, recursive=False)
-
-
-def list_documented_names():
-    """Yield the headings of the release's API reference, as ``module:name``."""
-    text = "".join(page.read_text() for page in (CHECKOUT / "docs/api").glob("*.md"))
-    headings = re.findall(r"^#+ `([\w.]+)`$", text, flags=re.MULTILINE)
-    paths = {path.rpartition(".")[2]: path for path in headings if path.startswith("shoal.")}
-    for heading in headings:
-        first, dot, rest = heading.partition(".")
-        parts = (paths.get(first, first) + dot + rest).split(".")  # A member names only its class.
-        pkgutil.resolve_name(".".join(parts))  # This imports the module.
-        length = max(n for n in range(1, len(parts)) if ".".join(parts[:n]) in sys.modules)
-        yield f"{'.'.join(parts[:length])}:{'.'.join(parts[length:])}"
-
-
-def record_interface():
-    """Pinning a name makes it public, so this adds only those of the API reference."""
-    importlib.import_module("tests.startup.sitecustomize")  # The adapters import torchvision.
-    names = set(list_documented_names())
-    for path in scenarios.FIXTURES.glob("*/api.json"):
-        if path.parent != FIXTURES:
-            names.update(json.loads(path.read_text()))
-    signatures = dict.fromkeys(sorted(names))
-    for name in signatures:
-        value = pkgutil.resolve_name(name)
-        # Only shoal.init constructs a Fleet.
-        if (inspect.isroutine(value) or inspect.isclass(value)) and value is not shoal.Fleet:
-            with contextlib.suppress(ValueError, TypeError):  # Exceptions and cached properties.
-                signatures[name] = describe_signature(value)
-    save_result("api", signatures)
-    save_result("cli", describe_commands())
 
 
 def download_objects():
