@@ -1,6 +1,7 @@
 """An interrupted simulation continues from its checkpoint, bit for bit."""
 
 import itertools
+import os
 from dataclasses import replace
 
 import numpy as np
@@ -113,6 +114,18 @@ def test_a_damaged_checkpoint_is_refused_and_kept(tmp_path):
     with pytest.raises(UsageError, match="Delete it"):
         simulate(config, tmp_path)
     assert path.exists()
+
+
+def test_a_checkpoint_runs_no_code(tmp_path):
+    class Marker:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "marker"),)
+
+    config = setup(Leader(sync_every=4))
+    torch.save(Marker(), checkpoint.SimulationCheckpoint(tmp_path, config).path)
+    with pytest.raises(UsageError, match="mkdir"):
+        simulate(config, tmp_path)
+    assert not (tmp_path / "marker").exists()
 
 
 def test_a_simulation_that_cannot_save_warns_once_and_finishes(tmp_path, monkeypatch, caplog):

@@ -92,6 +92,7 @@ TRAINING = PrivateNames(
     "torch",
     {
         ":Tensor": "_backward_hooks _version",
+        "_weights_only_unpickler:": "_get_allowed_globals",
         "nn:Module": "_buffers _forward_hooks _forward_pre_hooks _load_from_state_dict "
         "_metadata _modules _non_persistent_buffers_set _parameters",
         "optim.optimizer:Optimizer": "_optimizer_load_state_dict_post_hooks _optimizer_step_pre_hooks",
@@ -311,7 +312,9 @@ UNCHECKED = {
     "Only some versions of torch have them, and the others need no substitute.": "_allgather_base "
     "_ensure_backend_registered _plugins _reduce_scatter_base",
     "An unpickler admits them, and names whatever it refuses.": "_codecs _core _frombuffer _local "
-    "_reconstruct",
+    "_reconstruct _array_reconstructor _compile _mareconstruct _pickle _unpickle _libs _new_Index "
+    "_new_DatetimeIndex _restore_array _timedelta_unpickle _unpickle_block _unpickle_timestamp",
+    "Python has had it since 3.0, and no state loads without it.": "_Unpickler",
     "They only shorten a worker's start, as wandb's module _private does.": "_adapters "
     "_fsspec_filesystem _path _private _sysconfigdata",
     "A warning omits them, and would show their new names.": "_abc_impl _BaseTrainer "

@@ -99,6 +99,7 @@ create_work_from_future = _find("torch._C._distributed_c10d._create_work_from_fu
 count_storage_users = _find("torch._C._storage_Use_Count")
 default_store = _find("torch.distributed.distributed_c10d._get_default_store")
 queue_after_backward = _find("torch.autograd.Variable._execution_engine.queue_callback")
+list_default_safe_globals = _find("torch._weights_only_unpickler._get_allowed_globals")
 native = _find("torch._C")
 """The extension module, whose ``PyTorchFileWriter`` is what ``torch.save`` opens."""
 

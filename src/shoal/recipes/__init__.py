@@ -15,8 +15,7 @@ def workload(recipe: str, variants: Sequence[str] = (), **parameters: Any) -> Wo
     """Build a built-in recipe's workload. Studies and simulations name it ``shoal.recipes:workload``.
 
     ``train_samples`` and ``val_samples`` keep a fixed random subset. Every metric is better when smaller,
-    so ``map_error`` is 1 - mAP. CIFAR-10 must hold the official pixels and labels, unless ``verify=False``,
-    which also trusts its pickles.
+    so ``map_error`` is 1 - mAP. CIFAR-10 must hold the official pixels and labels, unless ``verify=False``.
 
     The recipes differ from the papers in these ways:
 

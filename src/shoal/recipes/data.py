@@ -12,7 +12,6 @@ import hashlib
 import io
 import logging
 import math
-import pickle
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
@@ -27,6 +26,7 @@ import torch
 from torch import Tensor
 
 from shoal.errors import UsageError
+from shoal.fleet.state.unpickler import SafeUnpickler
 from shoal.recipes.libraries import require
 
 type Splits = tuple[int, dict[str, Any]]
@@ -184,9 +184,7 @@ def _read_batch(root: Path, name: str, verify: bool) -> Records:
             records = np.fromfile(file, np.uint8).reshape(-1, _RECORD_BYTES)
             check_labels(records[:, 0], 10, path)
         else:
-            batch = (_ArrayUnpickler if verify else pickle.Unpickler)(
-                file, encoding="latin1"
-            ).load()
+            batch = SafeUnpickler(file, encoding="latin1").load()
             records = _join(batch["labels"], batch["data"], path)
     if verify and hashlib.sha1(records.tobytes()).hexdigest() != _SHA1[name]:
         raise UsageError(
@@ -194,24 +192,6 @@ def _read_batch(root: Path, name: str, verify: bool) -> Records:
             "it again, or set workload_parameters.verify=false to use it as it is."
         )
     return records
-
-
-class _ArrayUnpickler(pickle.Unpickler):
-    """Builds only NumPy arrays and plain values, so that an unverified file cannot run code."""
-
-    _NAMES = ("_reconstruct", "_frombuffer", "ndarray", "dtype", "scalar")
-
-    def find_class(self, module: str, name: str) -> Any:
-        is_numpy = module.partition(".")[0] == "numpy" and name in self._NAMES
-        if not is_numpy and (module, name) != ("_codecs", "encode"):
-            raise pickle.UnpicklingError(f"it holds a {module}.{name}")
-        return super().find_class(
-            module.replace("numpy.core", "numpy._core") if _HAS_CORE else module, name
-        )
-
-
-# NumPy 2 renamed the module that the official files refer to, and warns about the old name.
-_HAS_CORE = not np.__version__.startswith("1.")
 
 
 def _read_parquet(root: Path, split: str) -> Records:

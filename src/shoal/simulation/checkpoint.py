@@ -14,13 +14,16 @@ import re
 import time
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from shoal._support.fs import atomic_path
 from shoal.errors import UsageError
+from shoal.fleet.state.unpickler import load_torch_file
 from shoal.simulation.cluster import Scheduler
 from shoal.simulation.config import SimulationConfig
+from shoal.simulation.leases import PICKLED_FUNCTIONS
 from shoal.simulation.training import EagerTrainer
 from shoal.sync.leader import Leader
 from shoal.sync.leader_gated import EARLIER_MARGIN, LeaderGated
@@ -63,7 +66,7 @@ class SimulationCheckpoint:
         if not self.path.exists():
             return None
         try:
-            scheduler, random_states = torch.load(self.path, weights_only=False)
+            scheduler, random_states = _read(self.path)
         except Exception as error:  # Unpickling can raise anything.
             raise UsageError(
                 f"Cannot read {self.path} ({error}). Delete it to simulate from the start."
@@ -87,6 +90,8 @@ class SimulationCheckpoint:
                 cluster.training.check_stateless()
             with atomic_path(self.path) as temporary:
                 torch.save((scheduler, self._generators.get_current()), temporary)
+                if not self.path.exists():  # A rule's state may hold what a restart would refuse.
+                    _read(temporary)
             self._due = time.monotonic() + SAVE_SECONDS
         except Exception as error:  # The disk may be full, or a rule's state not picklable.
             _log.warning("Cannot write %s, so a restart will repeat work: %s", self.path, error)
@@ -94,6 +99,11 @@ class SimulationCheckpoint:
 
     def remove(self) -> None:
         self.path.unlink(missing_ok=True)
+
+
+def _read(path: Path) -> tuple[Scheduler, Any]:
+    with torch.serialization.safe_globals([*PICKLED_FUNCTIONS]):
+        return load_torch_file(path)
 
 
 def _choose_name(directory: Path, setup: SimulationConfig) -> tuple[SimulationConfig, str]:

@@ -160,3 +160,7 @@ def _look_up(positions: Indices, size: int, order: Callable[[int], Order]) -> In
         chosen = epochs == epoch
         indices[chosen] = order(epoch)[offsets[chosen]]
     return indices
+
+
+PICKLED_FUNCTIONS = (_shuffle_epoch,)
+"""The functions that a checkpoint of these samplers names."""

@@ -28,7 +28,7 @@ def simulate(
 
     Args:
         checkpoints: A directory in which the simulation saves itself every minute, and from which
-            it resumes. The file stays until you delete it. It is a pickle, so it must be trusted.
+            it resumes. The file stays until you delete it.
             A model with state besides its parameters and buffers gets a warning instead. Other
             state of your code is not saved, except for the datasets' random generators.
         on_progress: Called after each sync point with the number of samples used so far.

@@ -1,9 +1,7 @@
 """Any optimizer that ``torch.save`` restores equals the plain loop through joins, idle steps and resumes."""
 
 import enum
-import json
 from collections import deque, namedtuple
-from fractions import Fraction
 
 import numpy as np
 import pytest
@@ -14,7 +12,6 @@ from torch.testing._internal.two_tensor import TwoTensor
 import shoal
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.optim.optimizer import ManagedOptimizer
-from shoal.fleet.state.codec import ValueCodec
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
 
@@ -24,6 +21,9 @@ DATA = classes(25)  # an epoch's last step has one sample, which leaves a worker
 class Phase(enum.Enum):
     EARLY = 1
     LATE = 2
+
+
+torch.serialization.add_safe_globals([TwoTensor])
 
 
 class Projector:
@@ -238,19 +238,6 @@ def test_the_old_state_is_freed_before_the_new_one_is_loaded():
     )
     managed.load_state_dict(copy_to_host(managed.state_dict()), [])
     assert held == [0] and len(optimizer.state) == 4
-
-
-def test_only_trusted_classes_are_stored_or_rebuilt():
-    codec = ValueCodec(packages={"tests"})
-    with pytest.raises(shoal.UsageError, match="holds a Fraction"):
-        codec.encode(Fraction(1, 2))
-    with pytest.raises(shoal.UsageError, match=r"add_safe_globals\(\[JSONEncoder\]\)"):
-        codec.encode(json.JSONEncoder())
-    with torch.serialization.safe_globals([json.JSONEncoder]):
-        packed = copy_to_host(codec.encode(json.JSONEncoder(indent=3)))
-        assert codec.decode(packed).indent == 3
-    with pytest.raises(shoal.UsageError, match="holds a JSONEncoder"):
-        codec.decode(packed)
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -133,7 +133,6 @@ def test_a_counter_continues(arguments):
 STARTED_ITERATORS = {
     "cycle": b"]K\x01a\x85R]\x89\x86b.",
     "islice": b"(cbuiltins\niter\n](K\x01K\x02K\x03e\x85RK\x01bK\x01K\x03K\x01tRK\x01b.",
-    "accumulate": b"cbuiltins\niter\n](K\x01K\x02K\x03e\x85RK\x01bN\x86RK\x01b.",
     "product": b"K\x01K\x02\x86K\x03\x85\x86RK\x00K\x00\x86b.",
 }
 
@@ -289,17 +288,20 @@ class Quantized(torch.Tensor):
         return tensor
 
 
+torch.serialization.add_safe_globals([Quantized])
+
+
 def test_a_tensor_subclass_is_rebuilt_from_its_parts():
     parts = [f"{__name__}:Quantized", {"codes": torch.ones(1)}, 0.5, (2, 3), (1, 2)]
     tensor = restore(CODEC.decode(upgrade_optimizer({"packed": "subclass", "value": parts})))
     assert [tensor.codes, tensor.scale, tensor.shape, tensor.stride()] == [1, *parts[2:]]
 
 
-def test_a_restricted_codec_stores_only_what_it_may_load():
-    codec = ValueCodec(packages=())
+def test_a_codec_without_pickles_refuses_what_needs_one():
+    codec = ValueCodec(has_pickles=False)
     value = [SimpleNamespace(a=[[1]] * 2), defaultdict(list)]
     assert describe(restore(value, codec)) == describe(value)
-    assert restore(Box(1), ValueCodec(packages=["tests"])) == Box(1)
+    assert restore(Box(1), codec) == Box(1)
     with pytest.raises(UsageError, match="cannot store"):
         codec.encode(Fraction(1, 2))
 

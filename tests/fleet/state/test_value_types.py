@@ -4,10 +4,8 @@ import dataclasses
 import datetime
 import enum
 import io
-import json
 import pickle
 import random
-import sys
 import threading
 from argparse import Namespace
 from collections import Counter, OrderedDict, UserDict, defaultdict, deque, namedtuple
@@ -79,6 +77,9 @@ class Locked:
         self.lock = threading.Lock()
 
 
+torch.serialization.add_safe_globals([Locked])
+
+
 def nest_defaults(n):
     table = defaultdict(lambda: defaultdict(lambda: 7))
     for key in range(n):
@@ -118,7 +119,7 @@ TYPES = {
     "subclasses": lambda n: [Config(a=n), Mirror([n]), History(n)],
     "own pickling": lambda n: Locked(n),
     "library values": lambda n: [Fraction(n, 7), datetime.timedelta(n), range(n), bytearray(n)],
-    "functions": lambda n: [[min, json.dumps, nest_defaults][n % 3], Box],
+    "functions": lambda n: [[min, nn.functional.relu, nest_defaults][n % 3], Box],
     "generators": lambda n: [np.random.default_rng(n), torch.Generator().manual_seed(n)],
     "old generators": lambda n: [random.Random(n), np.random.RandomState(n)],
 }
@@ -300,13 +301,6 @@ def test_methods_and_live_objects_are_the_loading_workers_own():
     ]
 
 
-def test_a_restricted_codec_runs_no_code_of_the_state():
-    restricted = ValueCodec(packages=())
-    with pytest.raises(shoal.UsageError, match="pickle"):
-        restricted.decode(pack(Fraction(1, 2)))
-    assert restricted.decode(ValueCodec().encode(print)) is not print
-
-
 def test_an_object_in_a_registered_dict_is_loaded_in_place():
     box = Box(counts := Counter("b"))
     InPlaceState({"box": box}).load_state_dict(
@@ -446,15 +440,6 @@ def test_a_schedulers_configuration_is_loaded_in_place_from_few_entries():
 
 def test_packing_keeps_a_devices_index():
     assert unpack(pack(torch.device("cuda:3"))) == torch.device("cuda:3")
-
-
-def test_a_class_is_found_in_a_module_that_only_training_imports(tmp_path, monkeypatch):
-    (tmp_path / "late_scores.py").write_text("class Scores(dict): pass")
-    monkeypatch.syspath_prepend(tmp_path)
-    state = {"a": 1, "shoal.class": {"of": "late_scores:Scores"}}
-    with pytest.raises(shoal.UsageError, match="import the module"):
-        ValueCodec(packages=()).decode(state)
-    assert type(ValueCodec().decode(state)) is sys.modules.pop("late_scores").Scores
 
 
 @pytest.mark.parametrize("differs", [False, True])

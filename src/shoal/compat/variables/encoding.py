@@ -24,6 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal._support.generators import read_generator, write_generator
+from shoal.fleet.state import codec
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
 from shoal.fleet.variables.search import Baseline, Record
@@ -327,7 +328,9 @@ class Decoder:
             case "numpy":
                 return np.dtype(node["dtype"]).type(node["value"])
             case "dtype":
-                return getattr(torch, node["text"].removeprefix("torch."))
+                return codec.ValueCodec().decode(
+                    codec.node("dtype", node["text"].removeprefix("torch."))
+                )
             case "device":
                 return torch.device(node["text"])
             case "PosixPath":

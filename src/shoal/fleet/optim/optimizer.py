@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -75,10 +74,7 @@ class ManagedOptimizer:
         self._stepping = self._needs_strides = False
         self._add_param_group = [part.add_param_group for part in self._parts]
         self._layers = list_wrapped(self._parts)
-        bases = (base for layer in self._layers for base in type(layer).__mro__)
-        packages = {"__main__", *(base.__module__.partition(".")[0] for base in bases)}
-        packages -= {"torch", *sys.stdlib_module_names}
-        self._codec = ValueCodec(has_references=False, parameters=parameters, packages=packages)
+        self._codec = ValueCodec(has_references=False, parameters=parameters, has_pickles=False)
         self._initial_parameters = [p for g in optimizer.param_groups for p in g["params"]]
         self._attributes = ChangedAttributes()
         reverts: list[Callable[[], object]] = []

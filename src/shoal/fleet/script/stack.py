@@ -262,6 +262,16 @@ def _read_cell(cell: Any) -> object:
 
 
 @functools.cache
+def is_project_module(name: str) -> bool:
+    """Whether a module is the script, or another of the user's that no installer has put in its place."""
+    package = name.partition(".")[0]
+    file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+    if name == "__main__" or file is None or package in _LIBRARY_PACKAGES:
+        return name == "__main__"
+    is_installed = file.startswith(_LIBRARY_DIRECTORIES) or f"-packages{os.sep}" in file
+    return not (is_installed or _is_installed_elsewhere(package, file))
+
+
 def _is_installed_elsewhere(package: str, file: str) -> bool:
     """Whether an installer has put a module's file where it is, as ``pip install --target`` does."""
     path = Path(file)

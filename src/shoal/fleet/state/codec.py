@@ -6,6 +6,8 @@ place, and describes itself under ``"shoal.class"``, so that its tensors keep th
 - Encoding copies no tensor and no contiguous array.
 - Equal values get equal states, so workers can compare them. Pickles are the exception, and the last resort.
 - A function is not data. It is stored as a *reference*, which the loading process resolves to its own.
+- Decoding imports and runs nothing that the state chooses (see :mod:`.safe_globals`). Encoding refuses what
+  decoding would refuse.
 
 A state travels in host memory, so a worker on a GPU *marks* each of the script's tensors as ``on_device`` or
 ``on_host``. The first kind returns to the loading worker's own GPU. A tensor without a mark comes from a CPU
@@ -15,9 +17,9 @@ worker or an earlier release, and goes to the device of the tensor that it repla
 
 from __future__ import annotations
 
+import copyreg
 import enum
 import functools
-import importlib
 import inspect
 import io
 import json
@@ -48,7 +50,24 @@ from shoal._support.torch_internals import STATE_METADATA, storage_handle_of
 from shoal.distributed.transfer.serialization import DTYPES
 from shoal.errors import UsageError
 from shoal.fleet.script.advice import advise
-from shoal.fleet.state.pickles import PLAIN, dump_plain, list_contents, list_reducers, load_plain
+from shoal.fleet.state.pickles import (
+    PLAIN,
+    dump_plain,
+    list_contents,
+    list_reducers,
+    list_unsafe,
+    load_pickle,
+    load_plain,
+)
+from shoal.fleet.state.safe_globals import (
+    advise_trust,
+    find_imported,
+    is_constructor,
+    may_create,
+    may_refer,
+    restore_state,
+    runs_no_own_code,
+)
 from shoal.fleet.state.wrapper_names import WrapperNames
 
 _log = logging.getLogger(__name__)
@@ -63,6 +82,16 @@ RESERVED_KEYS = frozenset({TYPE, CLASS, "shoal.packed", "shoal.value", "packed",
 _KEYS = frozenset({str, int, bool})
 _CONTAINERS = (OrderedDict, defaultdict, dict, list, tuple, deque, set, frozenset)
 _FACTORIES = (*_CONTAINERS, Counter, int, float, str, bool)
+_BIT_GENERATORS = {
+    kind.__name__: kind
+    for kind in (
+        np.random.MT19937,
+        np.random.PCG64,
+        np.random.PCG64DXSM,
+        np.random.Philox,
+        np.random.SFC64,
+    )
+}
 _COMPONENTS = (nn.Module, Optimizer, DataLoader, Dataset, ModuleType)
 # An object with more nested values, such as a replay buffer, is much faster to copy as one pickle.
 _MAX_OBJECT_ITEMS = 512
@@ -89,6 +118,18 @@ class Components(enum.Enum):
     """It is a reference. So is an object that holds one, or that cannot be stored."""
 
 
+@dataclass
+class SetupRecord:
+    """What a worker that runs the set-up again will have, when it loads a part that is registered now.
+
+    Attributes:
+        functions: the libraries' functions in the part's first state, once that has been encoded.
+    """
+
+    modules: frozenset[str] = field(default_factory=lambda: frozenset(sys.modules))
+    functions: set[str] | None = None
+
+
 @dataclass(frozen=True, kw_only=True)
 class ValueCodec:
     """Encodes and decodes values.
@@ -103,8 +144,8 @@ class ValueCodec:
         device: this worker's.
         filled: the ids of this process's tensors into which a GPU's tensor is decoded, to save a copy there.
         copied: which of ``Tensor`` and ``ndarray`` do not share memory with the state once decoded.
-        packages: if given, nothing is pickled or imported, and an object's class must be in one of them or
-            in ``torch.serialization.get_safe_globals()``.
+        has_pickles: whether a value that has no other encoding is pickled.
+        setup: if given, encoding also refuses a class or function that the loading worker would lack.
     """
 
     components: Components = Components.REFUSE
@@ -116,7 +157,8 @@ class ValueCodec:
     device: torch.device | None = None
     filled: Collection[int] = ()
     copied: tuple[type, ...] = ()
-    packages: Collection[str] | None = None
+    has_pickles: bool = True
+    setup: SetupRecord | None = None
 
     def encode(self, value: Any, name: str = "") -> Any:
         """Return a state in new containers.
@@ -124,9 +166,10 @@ class ValueCodec:
         Raises:
             UsageError: Something cannot be stored. The message gives its path, starting with ``name``.
         """
+        encoder = _Encoder(self)
         try:
-            return _Encoder(self).encode(value)
-        except _Unstorable as error:
+            state = encoder.encode(value)
+        except _Refusal as error:
             path = ".".join(filter(None, [name, *reversed(error.path)]))
             raise UsageError(f"State entry {path!r} {error}") from error.__cause__
         except RecursionError:
@@ -134,6 +177,9 @@ class ValueCodec:
                 f"State entry {name!r} refers to itself, so shoal cannot store it. Leave that "
                 "reference out."
             ) from None
+        if self.setup is not None and self.setup.functions is None:
+            self.setup.functions = encoder.library_functions
+        return state
 
     def decode(self, state: Any, read_own: Callable[[], Any] = NoneType) -> Any:
         """Invert :meth:`encode`. ``read_own`` returns this process's value, if a reference needs it.
@@ -151,12 +197,6 @@ class ValueCodec:
     def marks_host(self) -> bool:
         """Whether a tensor on the CPU is marked too."""
         return self.marks_devices and self.device is not None and self.device.type != "cpu"
-
-    def trusts(self, kind: type) -> bool:
-        if self.packages is None or kind is SimpleNamespace:
-            return True
-        package = kind.__module__.partition(".")[0]
-        return package in self.packages or kind in torch.serialization.get_safe_globals()
 
 
 def node(kind: str, value: Any, **details: Any) -> dict[str, Any]:
@@ -185,19 +225,26 @@ def is_plain(value: object) -> bool:
 def is_data_object(value: object) -> bool:
     """Whether an object consists of its attributes, and is not a component."""
     kind = type(value)
-    if kind is object or issubclass(kind, _COMPONENTS):
+    if kind is object or issubclass(kind, _COMPONENTS) or kind in copyreg.dispatch_table:
         return False
     methods = ("__new__", "__reduce__", "__reduce_ex__")
     return kind is SimpleNamespace or all(getattr(kind, m) is getattr(object, m) for m in methods)
 
 
-class _Unstorable(Exception):
+class _Refusal(Exception):
     """``path`` has the keys that lead to the value, innermost first."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.path: list[str] = []
+
+
+class _Unstorable(_Refusal):
+    """A value has no encoding of this kind. A simpler one may take its place."""
 
     def __init__(self, value: object, advice: str = "") -> None:
         advice = advice or "Leave it out, or convert it to tensors and numbers."
         super().__init__(f"holds a {type(value).__name__}, which shoal cannot store. {advice}")
-        self.path: list[str] = []
 
 
 class _NeedsPickle(Exception):
@@ -221,6 +268,7 @@ class _Encoder:
     """Encodes one value."""
 
     def __init__(self, codec: ValueCodec) -> None:
+        self.library_functions: set[str] = set()
         self._codec = codec
         self._copies = codec.components is Components.COPY
         self._is_host_plain = not (self._copies or codec.marks_host)
@@ -297,7 +345,7 @@ class _Encoder:
         for key, item in zip(keys, items, strict=True):
             try:
                 states.append(self.encode(item))
-            except _Unstorable as error:
+            except _Refusal as error:
                 error.path.append(str(key))
                 raise
         return states
@@ -349,13 +397,51 @@ class _Encoder:
         self._is_in_object = True
         parts = self.encode([inner, context, tensor.shape, tensor.stride()])
         self._is_in_object = was_in_object
-        return node("subclass", parts, of=qualify(type(tensor)))
+        kind = type(tensor)
+        unsafe = [] if runs_no_own_code(kind, "__tensor_unflatten__") else [qualify(kind)]
+        return self._check(tensor, node("subclass", parts, of=qualify(kind)), [kind], unsafe)
+
+    def _check(
+        self, value: Any, state: Any, named: Iterable[Any], unsafe: Sequence[str] = ()
+    ) -> Any:
+        """Return ``state`` if another worker will be able to load it.
+
+        Args:
+            named: the classes and functions that it must find.
+            unsafe: the names of those that it would refuse.
+        """
+        kind = type(value).__name__
+        if unsafe:
+            message = (
+                f"holds a {kind}, which cannot be loaded without running code. Store its tensors and "
+                f"numbers instead. {advise_trust(unsafe)}"
+            )
+        elif module := self._find_late_module(named):
+            message = (
+                f"holds a {kind}, which needs the module {module}. A resumed worker would not have "
+                "imported it. Import it before shoal.init."
+            )
+        else:
+            return state
+        if self._refers:  # A scheduler may hold anything, as long as training does not change it.
+            return node("refused", state, reason=message)
+        raise _Refusal(message)
+
+    def _find_late_module(self, named: Iterable[Any]) -> str | None:
+        if (setup := self._codec.setup) is not None:
+            for each in named:
+                module = getattr(each, "__module__", None)
+                is_late = module not in setup.modules and module in sys.modules
+                if is_late and not is_constructor(each):
+                    return module
+        return None
 
     def _encode_leaf(self, value: Any) -> dict[str, Any] | None:
         kind = type(value)
         match value:
             case enum.Enum():
-                return node("enum", self.encode(value.value), of=qualify(kind))
+                state = node("enum", self.encode(value.value), of=qualify(kind))
+                return self._check(value, state, [kind])
             case np.generic() if _is_numpy_number(value):
                 return node("scalar", value.item(), dtype=value.dtype.name)
             case np.generic() if not value.dtype.hasobject:
@@ -383,7 +469,7 @@ class _Encoder:
         self._is_in_object = True
         self._items = 0
         self._visits.clear()
-        if self._codec.packages is None and not self._refers:
+        if self._codec.has_pickles and not self._refers:
             self._seen = {id(value): value}
         try:
             with suppress(_NeedsPickle):
@@ -415,9 +501,8 @@ class _Encoder:
         if isinstance(value, _CONTAINERS) and not _has_hidden_state(kind):
             return self._encode_container(value)
         if is_data_object(value):
-            if not codec.trusts(kind):
-                raise _Unstorable(value, _advise_trust(kind))
-            return self._encode_attributes(value)
+            unsafe = [] if may_create(kind) else [qualify(kind)]
+            return self._check(value, self._encode_attributes(value), [kind], unsafe)
         if self._seen is not None and isinstance(value, _COMPONENTS):
             raise _NeedsPickle  # An optimizer must stay with its module.
         try:
@@ -453,9 +538,18 @@ class _Encoder:
         if not self._codec.has_references:
             return self._pickle(function)
         if self._copies and not isinstance(function, _MissingFunction):
-            with suppress(_Unstorable):
+            with suppress(_Refusal):
                 return self._pickle(function)
-        return _refer_to(function)
+        state = _refer_to(function)
+        name = qualify(function)
+        if find_global(name) is not function:  # Only the worker's own value can take its place.
+            return state
+        if may_refer(function):
+            return self._check(function, state, [function])
+        # A library's function is safe only where the set-up has put it.
+        self.library_functions.add(name)
+        first = self._codec.setup.functions if self._codec.setup else None
+        return self._check(function, state, (), [] if first is None or name in first else [name])
 
     def _encode_container(self, value: Any) -> dict[Any, Any]:
         kind = type(value)
@@ -474,7 +568,8 @@ class _Encoder:
             state = {**node("items", self._encode_list(members)), CLASS: details}
         if attributes:
             details["attributes"] = self._encode_dict(attributes)
-        return state
+        unsafe = [] if runs_no_own_code(kind, "__del__") else [qualify(kind)]
+        return self._check(value, state, [kind], unsafe)
 
     def _describe_dict(
         self, value: Any, items: dict[Any, Any], attributes: dict[str, Any]
@@ -483,7 +578,7 @@ class _Encoder:
         details: dict[str, Any] = {}
         if isinstance(value, defaultdict):
             factory = value.default_factory
-            is_named = factory in _FACTORIES or (factory and self._codec.packages is not None)
+            is_named = factory in _FACTORIES or (factory and not self._codec.has_pickles)
             details["factory"] = _refer_to(factory) if is_named else self.encode(factory)
         # Configurations offer their items as attributes, in one of two ways.
         if type(value).__dictoffset__ and vars(value) is value:
@@ -499,9 +594,10 @@ class _Encoder:
         return details
 
     def _pickle(self, value: Any) -> dict[str, Any]:
-        if self._codec.packages is not None:
+        if not self._codec.has_pickles:
             raise _Unstorable(value)
         tensors: list[Tensor] = []
+        named: set[Any] = set()
         copies = self._copies
 
         class Pickler(pickle.Pickler):
@@ -517,9 +613,15 @@ class _Encoder:
                 tensors.append(obj)
                 return len(tensors) - 1
 
+            def reducer_override(self, obj: Any) -> Any:
+                is_named = callable(obj) and (isinstance(obj, type) or is_routine(obj))
+                named.add(obj if is_named else type(obj))
+                return NotImplemented
+
         file = io.BytesIO()
         try:
             Pickler(file).dump(value)
+            unsafe = list_unsafe(file.getbuffer(), tensors, named)
         except _Unstorable:
             raise
         except Exception as error:  # __reduce__ can raise anything.
@@ -532,7 +634,7 @@ class _Encoder:
                 encode_array(each) if isinstance(each, np.ndarray) else each
                 for each in list_contents(value)
             ]
-        return state
+        return self._check(value, state, named, unsafe)
 
 
 _Own = Callable[[], Any]
@@ -621,10 +723,14 @@ class _Decoder:
                 return own() if is_alike else torch.device(value)
             case "reference":
                 return self._resolve(value, own)
+            case "refused":  # A scheduler's value that is as the set-up has made it.
+                return own()
             case "enum":
                 return self._find_class(state["of"], enum.Enum, own)(self.decode(value))
             case "path":
-                return self._find_class(state["of"], PurePath, own)(value)
+                kind = self._find_class(state["of"], PurePath, own)
+                _require(kind.__module__.startswith("pathlib"), kind)
+                return kind(value)
             case "parameter":
                 return codec.parameters[value]
             case "weight":
@@ -641,14 +747,20 @@ class _Decoder:
                 return tensor if is_own else nn.Parameter(tensor, state["requires_grad"])
             case "subclass":
                 kind = self._find_class(state["of"], Tensor, own)
+                _require(runs_no_own_code(kind, "__tensor_unflatten__"), kind)
                 return kind.__tensor_unflatten__(*self.decode(value))
             case "sparse":
                 indices, values, shape, is_coalesced = self.decode(value)
                 return torch.sparse_coo_tensor(
                     indices, values, shape, is_coalesced=is_coalesced, check_invariants=True
                 )
-            case "pickle" if codec.packages is None:
-                return _unpickle(state[PICKLE], self._decode_owned(value))
+            case "pickle" if codec.has_pickles:
+                try:
+                    return load_pickle(state[PICKLE].numpy().data, self._decode_owned(value))
+                except pickle.UnpicklingError as error:
+                    raise UsageError(
+                        f"Cannot load an object of the run's state. {error}"
+                    ) from error
             case _:
                 return self._decode_leaf(state, value)
 
@@ -692,6 +804,7 @@ class _Decoder:
     def _decode_container(self, details: dict[str, Any], items: Any, own: _Own) -> Any:
         """Build it with its base's methods, since its own may take other arguments."""
         kind = self._find_class(details["of"], _CONTAINERS, own)
+        _require(runs_no_own_code(kind, "__del__"), kind)
         base = _find_base(kind)
         value = base.__new__(kind, items)
         if base is deque:
@@ -717,31 +830,17 @@ class _Decoder:
         return value
 
     def _decode_object(self, kind: Any, saved: Any, own: _Own) -> Any:
-        if not self._codec.trusts(kind):
-            raise UsageError(f"The run's state holds a {kind.__name__}. {_advise_trust(kind)}")
+        _require(may_create(kind), kind)
         value: Any = SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
         self._ancestors.append((value, own))
         state = self._decode_owned(saved, functools.cache(lambda: own().__getstate__()))
         self._ancestors.pop()
-        if state is not None and hasattr(kind, "__setstate__"):
-            value.__setstate__(state)
-            return value
-        attributes, slots = state if isinstance(state, tuple) else (state, {})
-        if attributes:
-            vars(value).update(attributes)
-        for name, item in slots.items():
-            object.__setattr__(value, name, item)
+        restore_state(value, state)
         return value
-
-    def _find_global(self, name: str) -> Any:
-        if find_global(name) is None and self._codec.packages is None:
-            with suppress(ImportError):
-                importlib.import_module(name.partition(":")[0])
-        return find_global(name)
 
     def _find_class(self, name: str, base: Any, own: _Own) -> Any:
         if name not in self._classes:
-            kind = self._find_global(name)
+            kind = find_imported(name)
             if not isinstance(kind, type):
                 kind = type(own()) if qualify(type(own())) == name else find_class(name)
             self._classes[name] = kind
@@ -756,15 +855,18 @@ class _Decoder:
 
     def _resolve(self, name: str, read_own: _Own) -> Any:
         kind, _, name = name.partition(" ")
-        found = self._find_global(name) if kind == "function" else None
+        found = find_imported(name) if kind == "function" else None
         if found in _FACTORIES:
             return found
         own = read_own()
         if kind == "object" or qualify(own) == name:
             return own
         if kind == "method" and inspect.ismethod(own):
-            found = getattr(own.__self__, name.rpartition(".")[2], None)
-        if self._codec.packages is None and (found := found or find_class(name)):
+            method = getattr(own.__self__, name.rpartition(".")[2], None)
+            if inspect.ismethod(method):
+                return method
+        if (found := found or find_class(name)) is not None:
+            _require(may_refer(found), found)
             return found
         if not callable(own):
             return _MissingFunction(name)
@@ -823,46 +925,23 @@ def _has_hidden_state(kind: Any) -> bool:
     return is_custom or bool(getattr(kind, "__slots__", ()))
 
 
-def _advise_trust(kind: type) -> str:
-    return (
-        "If it is safe to create from a checkpoint, call "
-        f"torch.serialization.add_safe_globals([{kind.__name__}]) before shoal.init."
-    )
+def _require(is_safe: bool, named: Any) -> None:
+    if not is_safe:
+        raise UsageError(
+            f"The run's state holds {qualify(named).replace(':', '.')}, which can run code. "
+            f"{advise_trust([qualify(named)])}"
+        )
 
 
 def _decode_random(kind: str, text: str) -> Any:
     if kind == "Random":
         generator = random.Random()
     else:
-        bits = getattr(np.random, json.loads(text)["bit_generator"])()
+        bits = _BIT_GENERATORS[json.loads(text)["bit_generator"]]()
         is_legacy = kind == "RandomState"
         generator = np.random.RandomState(bits) if is_legacy else np.random.Generator(bits)
     write_generator(generator, text)
     return generator
-
-
-def _unpickle(data: Tensor, tensors: list[Tensor]) -> Any:
-    iterators: set[str] = set()
-
-    class Unpickler(pickle.Unpickler):
-        def persistent_load(self, pid: int) -> Tensor:
-            return tensors[pid]
-
-        def find_class(self, module: str, name: str) -> Any:
-            if module == "itertools":
-                iterators.add(f"itertools.{name}")
-            return super().find_class(module, name)
-
-    try:
-        return Unpickler(io.BytesIO(data.numpy().data)).load()
-    except pickle.UnpicklingError as error:
-        # Those that need no __setstate__ still load.
-        if iterators and sys.version_info >= (3, 14):
-            raise UsageError(
-                f"The checkpoint holds an {' and an '.join(sorted(iterators))}, which Python 3.14 "
-                "and later cannot unpickle. Finish this run on Python 3.12 or 3.13."
-            ) from error
-        raise
 
 
 def encode_array(array: np.ndarray[Any, Any]) -> Tensor | bytes:

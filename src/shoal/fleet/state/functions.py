@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.fleet.state.codec import Components, ValueCodec
+from shoal.fleet.state.codec import Components, SetupRecord, ValueCodec
 from shoal.fleet.state.released_values import upgrade
 
 
@@ -38,6 +38,7 @@ class FunctionState:
             marks_devices=True,
             device=device,
             copied=(torch.Tensor, np.ndarray),
+            setup=SetupRecord(),
         )
 
     def state_dict(self) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import pickle
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -17,8 +16,10 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from shoal.fleet.state.codec import Components, ValueCodec, bytes_to_tensor
+from shoal.errors import UsageError
+from shoal.fleet.state.codec import Components, SetupRecord, ValueCodec, bytes_to_tensor
 from shoal.fleet.state.released_values import upgrade
+from shoal.fleet.state.unpickler import SafeUnpickler, load_torch_file
 
 
 def pack(
@@ -59,6 +60,7 @@ class PackedState:
             marks_devices=True,
             device=device,
             copied=(Tensor, np.ndarray),
+            setup=SetupRecord(),
         )
 
     def state_dict(self) -> Any:
@@ -87,6 +89,10 @@ def extracted(files: Mapping[str, Tensor]) -> Iterator[str]:
     with TemporaryDirectory(prefix="shoal-") as directory:
         for name, data in files.items():
             path = Path(directory, name)
+            if Path(name).is_absolute() or ".." in Path(name).parts:
+                raise UsageError(
+                    f"The run's state names the file {name}, outside its own directory."
+                )
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(data.numpy().data)
         yield directory
@@ -110,9 +116,8 @@ def _read_numpy(data: bytes) -> Any:
 
 def _read_torch(data: bytes) -> Any:
     if not zipfile.is_zipfile(io.BytesIO(data)):
-        return pickle.loads(data)
-    # The script's own hook has just written the file, and its load hook would unpickle it too.
-    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
+        return SafeUnpickler(io.BytesIO(data)).load()
+    return load_torch_file(io.BytesIO(data), "cpu")
 
 
 _READERS = (json.loads, safetensors.torch.load, _read_torch, _read_numpy)

@@ -20,7 +20,7 @@ from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.state import side_effects
-from shoal.fleet.state.codec import ValueCodec, remove_mark
+from shoal.fleet.state.codec import SetupRecord, ValueCodec, remove_mark
 from shoal.fleet.state.released_values import upgrade
 from shoal.fleet.state.weights import load_module_state
 from shoal.fleet.state.wrapper_names import match_wrappers
@@ -134,7 +134,9 @@ class Part:
 
     def encoded(self, live: list[Any], device: torch.device) -> Part:
         """Return a part that can hold any values. References to the ``live`` objects stay references."""
-        codec = ValueCodec(live=live, marks_devices=True, device=device, copied=(np.ndarray,))
+        codec = ValueCodec(
+            live=live, marks_devices=True, device=device, copied=(np.ndarray,), setup=SetupRecord()
+        )
         source = self.source
         # Such a module copies what it loads, so its weights need no second copy on a GPU.
         is_plain_module = (

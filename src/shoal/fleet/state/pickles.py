@@ -1,4 +1,4 @@
-"""Pickle plain values quickly, and list what any pickle holds in a form that workers can compare."""
+"""Read and check the codec's pickles, and list what they hold in a form that workers can compare."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import gc
 import io
 import itertools
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from types import NoneType
 from typing import Any, NoReturn
 
@@ -15,8 +15,12 @@ import numpy as np
 from torch import Tensor
 
 from shoal._support.classes import is_routine, qualify
+from shoal.fleet.state.safe_globals import list_added, runs_no_own_code
+from shoal.fleet.state.unpickler import SafeUnpickler, UnsafeGlobalError
 
 PLAIN = frozenset({NoneType, bool, int, float, str, bytes})
+# What a trial load has refused, by the globals that the pickle named and those that were allowed.
+_verdicts: dict[tuple[frozenset[str], frozenset[str]], list[str]] = {}
 
 
 class _PlainPickler(pickle.Pickler):
@@ -44,6 +48,38 @@ def dump_plain(value: Any) -> bytes | None:
 def load_plain(data: bytes) -> Any:
     """Invert :func:`dump_plain`. It imports and calls nothing."""
     return _PlainUnpickler(io.BytesIO(data)).load()
+
+
+def load_pickle(data: memoryview, tensors: Sequence[Tensor]) -> Any:
+    """Load a pickle whose persistent ids are indices into ``tensors``."""
+
+    class Unpickler(SafeUnpickler):
+        def persistent_load(self, pid: int) -> Tensor:
+            return tensors[pid]
+
+    return Unpickler(io.BytesIO(data)).load()
+
+
+def list_unsafe(data: memoryview, tensors: Sequence[Tensor], named: Collection[Any]) -> list[str]:
+    """Return what the script must allow before :func:`load_pickle` accepts a new pickle.
+
+    Only the loader knows its rules exactly, so it is tried, once for each set of ``named``
+    classes and functions. Those include the classes of the pickled objects.
+    """
+    key = frozenset(map(qualify, named)), frozenset(list_added())
+    if key not in _verdicts:
+        try:
+            load_pickle(data, tensors)
+            _verdicts[key] = []
+        except UnsafeGlobalError as error:
+            # The loader stops at the first. Naming the other classes too saves the user some starts.
+            others = (
+                each
+                for each in named
+                if isinstance(each, type) and not runs_no_own_code(each, "__setstate__")
+            )
+            _verdicts[key] = sorted({error.name, *map(qualify, others)})
+    return _verdicts[key]
 
 
 def list_reducers() -> dict[type, Callable[[Any], Any]]:

@@ -25,6 +25,7 @@ from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
 from shoal.fleet.state.codec import (
     TYPE,
+    SetupRecord,
     ValueCodec,
     decode_array,
     encode_array,
@@ -89,7 +90,7 @@ class ValueState:
     def __init__(
         self, value: Any = None, *, is_training: bool = True, device: torch.device | None = None
     ) -> None:
-        self._codec = ValueCodec(marks_devices=True, device=device)
+        self._codec = ValueCodec(marks_devices=True, device=device, setup=SetupRecord())
         self._originals: dict[str, Callable[[Any], bool]] | None = None
         if is_training:
             self._originals = {path: _remember(item) for path, item in _list_mutable(value).items()}

@@ -19,7 +19,8 @@ from torch import Tensor, nn
 
 from shoal._support.tensors import find_trained_device, states_equal
 from shoal._support.trees import list_children, list_tensors
-from shoal.fleet.state.codec import TYPE, Components, ValueCodec, node
+from shoal.errors import UsageError
+from shoal.fleet.state.codec import TYPE, Components, SetupRecord, ValueCodec, node
 from shoal.fleet.state.parts import Part
 from shoal.fleet.state.pickles import dump_plain
 from shoal.fleet.state.plain_values import load_in_place
@@ -53,7 +54,7 @@ def note_first_state(scheduler: Any) -> Any:
 def _make_codec(scheduler: Any) -> ValueCodec:
     groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
     parameters = (p for group in groups for p in group.get("params", ()))
-    return replace(CODEC, device=find_trained_device(parameters))
+    return replace(CODEC, device=find_trained_device(parameters), setup=SetupRecord())
 
 
 def _make_stateful(scheduler: Any) -> Any:
@@ -76,6 +77,8 @@ class SchedulerState:
     def state_dict(self) -> dict[str, Any]:
         encoded = self._codec.encode(self._stateful.state_dict(), "scheduler")
         state = _copy_changes(encoded, self._first)
+        if (reason := _find_refusal(state)) is not None:
+            raise UsageError(f"The state of the scheduler {type(self.scheduler).__name__} {reason}")
         return {**state, _FORMAT: 2} if isinstance(state, dict) else state
 
     def load_state_dict(self, state_dict: Any) -> None:
@@ -123,6 +126,16 @@ class SchedulerNumbers:
             self._attributes.update(CODEC.decode(_remove_format(state_dict)))
         else:
             SchedulerState(self._scheduler).load_state_dict(state_dict)
+
+
+def _find_refusal(state: Any) -> str | None:
+    """Return why another worker could not load a changed value in ``state``, if there is one."""
+    if type(state) is dict and state.get(TYPE) == "refused":
+        return state["reason"]
+    if type(state) not in _NESTED:
+        return None
+    children = state.values() if type(state) is dict else state
+    return next(filter(None, map(_find_refusal, children)), None)
 
 
 def _has_only_numbers(state: Any) -> bool:
@@ -182,7 +195,7 @@ def _holds_parameters(value: object) -> bool:
 def _copy_changes(state: Any, first: Any, *, is_field: bool = False) -> Any:
     """Copy a state without the arrays, pickles and objects' attributes that are as in ``first``."""
     kind = state.get(TYPE) if type(state) is dict else None
-    if (is_field or kind in ("array", "pickle", "path")) and states_equal(state, first):
+    if (is_field or kind in ("array", "pickle", "path", "refused")) and states_equal(state, first):
         return _UNCHANGED
     if type(state) not in _NESTED:
         return state.detach().clone() if isinstance(state, Tensor) else state

@@ -19,6 +19,7 @@ from torch import Tensor
 from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import tree_leaves
 from shoal.errors import UsageError
+from shoal.fleet.state.unpickler import load_torch_file
 from shoal.fleet.step.collectives import StepCollectives
 
 # Processors round differently. The sums of unrelated tensors differ by about their norm.
@@ -78,7 +79,7 @@ class SplitStateSharing:
         buffer = io.BytesIO()
         torch.save({i: state[self._parameters[i]] for i in missing}, buffer)
         for part in gather(buffer.getvalue()):
-            received = torch.load(io.BytesIO(part), _to_own_device, weights_only=False)
+            received = load_torch_file(io.BytesIO(part), _to_own_device)
             for i in received.keys() - set(missing):
                 state[self._parameters[i]] = received[i]
 

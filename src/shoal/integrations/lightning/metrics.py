@@ -73,7 +73,8 @@ def merge_logged(results: Any, module: nn.Module, reports: Sequence[Any]) -> dic
         elif first["op"] == "mean":
             value = torch.stack(values).sum() / sum(part["count"] for part in parts)
         else:
-            value = getattr(torch, first["op"])(torch.stack(values))
+            reduce = {"sum": torch.sum, "max": torch.max, "min": torch.min}[first["op"]]
+            value = reduce(torch.stack(values))
         if key in items:
             items[key]._computed = value
         else:

@@ -25,6 +25,7 @@ from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import NO_OBJECT, Fleet
 from shoal.fleet.optim.combined import split
 from shoal.fleet.overrides.run_overrides import extend_one_cycle
+from shoal.fleet.state.unpickler import load_torch_file
 from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.batch_policy import Constant
@@ -438,10 +439,9 @@ class TrialFleet(Fleet):
         }
 
     def _load_branch(self, branch: BranchStart) -> None:
-        # The owner wrote this file for its own trials.
-        state = fill_base_weights(torch.load(branch.state, weights_only=False), self._model)
+        state = fill_base_weights(load_torch_file(branch.state), self._model)
         if branch.weights is not None:
-            state["model"] = torch.load(branch.weights, weights_only=False)
+            state["model"] = load_torch_file(branch.weights)
         executor = self._session.executor
         try:
             load_model_state(self._model, state["model"], state.get("model_metadata"))

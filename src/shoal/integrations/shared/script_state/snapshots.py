@@ -27,6 +27,7 @@ from torch import Tensor
 from shoal._support.torch_internals import version_of
 from shoal.fleet.state.codec import is_data_object
 from shoal.fleet.state.plain_values import load_in_place
+from shoal.fleet.state.safe_globals import may_create
 
 _COMMON_ATOMS = frozenset({NoneType, bool, int, float, str})
 _ATOMS = (
@@ -120,7 +121,7 @@ def is_container(value: object) -> bool:
     if isinstance(value, (dict, *_SEQUENCES)):
         return True
     has_attributes = hasattr(value, "__dict__") and not (callable(value) or is_leaf(value))
-    return has_attributes and is_data_object(value)
+    return has_attributes and is_data_object(value) and may_create(type(value))
 
 
 _rebuildable: dict[type, bool] = dict.fromkeys((dict, *_SEQUENCES), True)
