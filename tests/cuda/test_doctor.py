@@ -1,4 +1,4 @@
-"""``shoal doctor --gpus`` passes on a sound machine, and says what that machine is too small for."""
+"""``shoal doctor --gpus`` passes on a sound machine, also if its workers have to share one GPU."""
 
 import sys
 
@@ -11,10 +11,11 @@ pytestmark = ON_CUDA
 DOCTOR = [sys.executable, "-m", "shoal", "doctor", "--gpus"]
 
 
-@pytest.mark.parametrize(("gpus", "passed"), [(1, 1), (4, 7)])
-def test_a_sound_machine_passes(tmp_path, gpus, passed):
+@pytest.mark.parametrize("gpus", [1, 4])
+def test_a_sound_machine_passes(tmp_path, gpus):
     output = run(DOCTOR, tmp_path, gpus, TMPDIR=tmp_path)
-    assert output.endswith(f"\n{passed} passed, 0 failed, {7 - passed} skipped.\n")
+    assert output.endswith("\n7 passed, 0 failed, 0 skipped.\n")
+    assert ("4 workers that share 1 GPU" in output) == (gpus == 1)
     facts = dict(line.split(maxsplit=1) for line in output.partition("\n\n")[0].splitlines())
     assert (facts["torch"], facts["CUDA"]) == (torch.__version__, torch.version.cuda)
     assert facts["backend"].startswith("ProcessGroupNCCL")

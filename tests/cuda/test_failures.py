@@ -36,7 +36,8 @@ def test_a_second_worker_on_one_gpu_is_refused_with_that_cause(tmp_path):
         # The whole run can take less time than the exit of the refused worker.
         job.step_until(lambda: "w1 is not replaced" in job.output, "the exit of w1")
         job.hold(NEVER)
-    assert "w1 is not replaced: w0 already uses cuda:0, and NCCL cannot share a GPU" in job.output
+    assert "w1 is not replaced: w0 already uses cuda:0." in job.output
+    assert "--share-gpus" in job.output
 
 
 def test_the_others_abort_and_go_on_without_a_frozen_worker(tmp_path):

@@ -1,12 +1,14 @@
 """Launch options and the worker environment."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from shoal.distributed.control.event_script import parse
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, parse_workers
 from shoal.launcher.membership.size import NO_LIMIT
-from shoal.launcher.worker_group import build_environment, threads_per_worker
+from shoal.launcher.worker_group import LocalWorkerGroup, build_environment, threads_per_worker
 
 
 def test_parse_workers():
@@ -80,3 +82,18 @@ def test_max_restarts_0_does_not_declare_that_a_script_resumes(tmp_path):
     assert not settings(tmp_path, max_restarts=0, **given).may_restart
     assert settings(tmp_path, max_restarts=1, **given).may_restart
     assert settings(tmp_path, max_restarts=0, resume_arguments="", **given).may_restart
+
+
+def test_workers_that_share_a_gpu_have_other_host_ids(tmp_path):
+    def start_five():
+        processes = Mock()
+        group = LocalWorkerGroup(settings(tmp_path, start=5, shared_gpus=2), processes)
+        for index in range(5):
+            group.start(f"w{index}")
+        return [call.args[2] for call in processes.start.call_args_list]
+
+    workers = start_five()
+    assert [worker["LOCAL_RANK"] for worker in workers] == list("01010")
+    hosts = [worker["NCCL_HOSTID"] for worker in workers]
+    assert [hosts.index(host) for host in hosts] == [0, 0, 2, 2, 4]
+    assert start_five()[0]["NCCL_HOSTID"] not in hosts  # Another launcher may use the same GPUs.

@@ -30,7 +30,7 @@ from shoal.check.scenarios import (
 from shoal.check.trace import FILE, FRAMEWORK, RANK, REPEATED, VARIABLE, Instructions, Row
 from shoal.errors import UsageError
 from shoal.launcher import rundir
-from shoal.launcher.config import LaunchConfig
+from shoal.launcher.config import LaunchConfig, count_gpus
 from shoal.launcher.forking.client import ForkServer
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ class _ScriptCheck:
 
     def run(self, steps: int | None) -> None:
         report = self.report
-        survey = self._launch("survey", 2, [SURVEY_STEPS], is_survey=True)
+        survey = self._survey()
         if not (setups := survey.of_kind("setup")):
             if error := survey.find_error():
                 self._conclude("failed", error)
@@ -280,6 +280,18 @@ class _ScriptCheck:
         compared = [name for name in (SAMPLES, LR, LOSS, STATE) if name not in self._skipped]
         report.compared = [name for name in compared if name not in self._skipped_across_workers]
         report.compared_at_one_size = [name for name in compared if name not in report.compared]
+
+    def _survey(self) -> Outcome:
+        """Run a few steps on two workers, and decide whether all further scenarios share the GPUs.
+
+        Workers that share a GPU have the same ``LOCAL_RANK``. So they do only if the script fails
+        otherwise, which one that stays on the CPU does not.
+        """
+        survey = self._launch("survey", 2, [SURVEY_STEPS], is_survey=True)
+        if survey.find_error() and 0 < (gpus := count_gpus()) < 2 * self._config.replica_size:
+            self._config = replace(self._config, shared_gpus=gpus)
+            return self._launch("survey on shared GPUs", 2, [SURVEY_STEPS], is_survey=True)
+        return survey
 
     def _launch_reference(self, plan: CheckPlan, workers: int) -> Outcome:
         """Apply a plan to all further scenarios, and run the first of them."""

@@ -43,7 +43,7 @@ from shoal.distributed.elastic.timeouts import parse_timeouts
 from shoal.errors import UsageError
 from shoal.integrations.shared.command import RunCommand
 from shoal.launcher import rundir
-from shoal.launcher.config import LaunchConfig, choose_hash_seed, parse_workers
+from shoal.launcher.config import LaunchConfig, choose_hash_seed, count_gpus, parse_workers
 from shoal.launcher.size_placeholders import ACCUMULATION, WORKERS
 from shoal.launcher.worker.module_main import find_module_file
 
@@ -514,6 +514,17 @@ def run(
             rich_help_panel=_WORKERS,
         ),
     ] = False,
+    shares_gpus: Annotated[
+        bool,
+        typer.Option(
+            "--share-gpus",
+            help=(
+                "Let several workers use each of this machine's GPUs. They take turns on it, so this "
+                "tests a script and gains no speed."
+            ),
+            rich_help_panel=_WORKERS,
+        ),
+    ] = False,
     # Kubeflow sets the PET_ variables.
     nproc_per_node: Annotated[
         str | None,
@@ -751,6 +762,8 @@ def run(
         raise UsageError(
             "--ray starts a new fleet, and --join adds to a running one. Omit one of them."
         )
+    if ray is not None and shares_gpus:
+        raise UsageError("Under --ray, Ray assigns the GPUs. Omit --share-gpus.")
     overrides = RunOverrides(
         global_batch=global_batch,
         batch_growth=None if batch_growth is None else parse_growth(batch_growth),
@@ -820,6 +833,7 @@ def run(
         start=start,
         minimum=minimum,
         maximum=maximum,
+        shared_gpus=count_gpus() if shares_gpus else 0,
         groups=groups,
         group_by=group_by,
         rebalance=rebalance,

@@ -96,8 +96,8 @@ def resolve_device(
     if index >= count:
         raise UsageError(
             f"{UNUSABLE_DEVICE} "
-            f"Device cuda:{index} does not exist: this machine has {count} CUDA device(s), and each "
-            'worker needs its own. Start fewer workers here, or pass device="cpu".'
+            f"Device cuda:{index} does not exist: this machine has {count} CUDA device(s). Start fewer "
+            'workers here, pass --share-gpus to `shoal run`, or pass device="cpu".'
         )
     is_on_other_gpu = script_device is not None and script_device.index not in (None, index)
     if is_on_other_gpu and device.index is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import signal
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -136,6 +137,7 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
         self.processes: dict[str, ChildProcess] = {}
         self.devices = DeviceHealth()
         self._unkillable: set[str] = set()
+        self._host_id = secrets.token_hex(8)
 
     def set_endpoint(
         self, config: LaunchConfig, endpoint: Endpoint, *, may_change: bool = False
@@ -155,13 +157,16 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
     def start(self, name: str, group: int | None = None) -> None:
         """Start a worker, or raise ``OSError``. One that waits for its fork starts in :meth:`reap`."""
         config = self._config
-        local_rank = self.devices.assign(name, self.processes, time.monotonic())
+        device = self.devices.assign(name, self.processes, time.monotonic())
         control = self._endpoint.address, self._endpoint.token
+        environment = build_environment(config, name, device, *control, group) | self._variables
+        if config.shared_gpus:
+            # NCCL refuses two ranks with the same host id and GPU. With other ids it takes them for two
+            # machines, and connects them through its network transport.
+            host, gpu = divmod(device, config.shared_gpus)
+            environment |= {"LOCAL_RANK": str(gpu), "NCCL_HOSTID": f"{self._host_id}-{host}"}
         process = self._process_manager.start(
-            "worker_main.py",
-            config.command,
-            build_environment(config, name, local_rank, *control, group) | self._variables,
-            log_file(config.run_dir, name),
+            "worker_main.py", config.command, environment, log_file(config.run_dir, name)
         )
         self._process_manager.after_exit(process, partial(self._put_back_files, name))
         self.processes[name] = process

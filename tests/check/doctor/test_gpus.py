@@ -36,7 +36,7 @@ def machine(monkeypatch):
             log.write_text(f"a warning\n{json.dumps(FACTS)}\n{json.dumps(found)}\n")
             return 0
 
-        def run_scenario(scenario, _directory):
+        def run_scenario(scenario, _directory, _gpus):
             if scenario.name == failing:
                 return Check(name=failing, level="trap", value="w1 hung")
             return ok(scenario.name, f"on {scenario.workers}")
@@ -57,8 +57,7 @@ def diagnose(capsys):
     ("count", "failing", "levels"),
     [
         (0, "", "trap skip skip skip skip skip skip skip"),
-        (1, "", "ok skip skip skip skip skip skip"),
-        (3, "", "ok ok ok ok ok ok skip"),
+        (1, "", "ok ok ok ok ok ok ok"),
         (8, "", "ok ok ok ok ok ok ok"),
         (4, "sum", "ok trap skip skip skip skip skip"),
         (4, "kill of rank 0", "ok ok trap ok ok ok ok"),
@@ -79,10 +78,7 @@ def test_the_summary_has_what_a_bug_report_needs(machine, capsys, tmp_path, monk
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     expected = {f"{name} {value}" for name, value in FACTS["libraries"].items()}
     expected |= {"GPUs 3 x H100 (80 GiB)", "ok sum on 3", "FAIL join w1 hung"}
-    expected |= {
-        "skip two sharded replicas needs 4 GPUs, found 3",
-        "5 passed, 1 failed, 1 skipped.",
-    }
+    expected |= {"ok two sharded replicas on 4", "6 passed, 1 failed, 0 skipped."}
     assert expected <= set(lines)
     assert any("NCCL_P2P_DISABLE=1" in line for line in lines)
     assert lines[-1].startswith(f"The logs are in {next(tmp_path.iterdir())}.")
@@ -136,7 +132,7 @@ def test_a_hang_is_a_failed_check(tmp_path, monkeypatch):
 def test_a_jobs_variables_do_not_reach_the_launcher(tmp_path, monkeypatch):
     monkeypatch.setenv("PET_NNODES", "4")
     replace_python(tmp_path, monkeypatch, 'echo "shoal: nodes=$PET_NNODES."; exit 3')
-    assert gpus.run_scenario(KILL, tmp_path / "kill").value == "exit code 3: nodes=."
+    assert gpus.run_scenario(KILL, tmp_path / "kill", 2).value == "exit code 3: nodes=."
     assert os.environ["PET_NNODES"] == "4"
 
 
@@ -180,5 +176,5 @@ def leave_files(directory, exits=(KILLED,), ranks=2, error=0.0):
 )
 def test_a_launch_that_exits_with_0_can_still_fail(tmp_path, files, level, text):
     leave_files(tmp_path, **files)
-    check = gpus.judge(KILL, tmp_path, 0)
+    check = gpus.judge(KILL, tmp_path, 0, 2)
     assert check.level == level and check.value.startswith(text)

@@ -1,6 +1,7 @@
 // Creating, aborting and destroying communicators. The behavior follows NVIDIA's NCCL user guide.
 //
-// - "Creating a Communicator": creation waits for all ranks, and a GPU cannot be two of them.
+// - "Creating a Communicator": creation waits for all ranks, and a GPU cannot be two of them. NCCL compares
+//   the GPUs of ranks with the same host hash, which NCCL_HOSTID replaces (NCCL's src/init.cc and misc/utils.cc).
 // - "Fault Tolerance": a blocking creation waits for a missing rank forever. A non-blocking one can be aborted.
 // - ncclCommAbort "frees resources", which waits for the device, and "all active ranks are required to call"
 //   it. So it returns once the device is idle and every running peer has left too. It ends by
@@ -84,12 +85,14 @@ SharedState* map_shared_state(const UniqueId& id) {
 
 ncclResult_t connect_ranks(ncclComm* comm, const UniqueId& id) {
   comm->own().gpu = identify_gpu(comm->device);
+  const char* host_id = getenv("NCCL_HOSTID");
+  comm->own().host = std::hash<std::string>{}(host_id ? host_id : "");
   comm->own().process = getpid();
   if (!comm->meet_on_host()) return report(ncclInternalError, "The communicator was aborted");
   if (id.process == getpid() && comm->rank == 0) close(id.descriptor);
   for (int rank = 0; rank < comm->size; rank++) {
     for (int other = 0; other < rank; other++) {
-      if (comm->peer(rank).gpu == comm->peer(other).gpu) {
+      if (comm->peer(rank).gpu == comm->peer(other).gpu && comm->peer(rank).host == comm->peer(other).host) {
         comm->own().has_left = true;
         return report(ncclInvalidUsage, "Duplicate GPU detected : rank %d and rank %d", other, rank);
       }

@@ -23,6 +23,7 @@ constexpr size_t SLOT_BYTES = 1 << 19;
 struct RankState {
   std::atomic<pid_t> process;
   std::atomic<int> gpu;
+  std::atomic<size_t> host;
   std::atomic<long> last_kernel_meeting;
   std::atomic<long> host_meetings;
   // The number of collectives that it had launched when it aborted.

@@ -181,6 +181,8 @@ class Launch:
         if torch.Tag.nondeterministic_seeded in self.operator.tags:
             generator = generator or torch.cuda.default_generators[device.index]
             result = run_seeded(functools.partial(operator, **host_kwargs), generator)
+        elif self.name in INDEXING_OPERATORS:
+            result = run_asserting(functools.partial(operator, **host_kwargs))
         else:
             result = operator(**host_kwargs)
         for view, tensor in self.originals.values():
@@ -216,6 +218,17 @@ class Launch:
         return torch.Tag.dynamic_output_shape in tags or torch.Tag.data_dependent_output in tags
 
 
+def run_asserting(operator):
+    """CUDA's kernels check an index with an assertion, after which every call of the process fails."""
+    try:
+        return operator()
+    except IndexError as error:
+        if "out of bounds" not in str(error):
+            raise
+        ctypes.CDLL(None).stand_in_trigger_assertion()
+        raise torch.AcceleratorError("CUDA error: device-side assert triggered") from error
+
+
 def run_seeded(operator, generator):
     """Make the draws depend on the CUDA generator's seed and offset alone, and advance that."""
     if generator.device.type != "cuda":
@@ -248,7 +261,58 @@ def narrow_last(operator):
     return run
 
 
+def spread_over_channels(vector, tensor):
+    return vector.view(1, -1, *[1] * (tensor.dim() - 2))
+
+
+def list_other_dimensions(tensor):
+    return [0, *range(2, tensor.dim())]
+
+
+# Only CUDA has the five kernels of SyncBatchNorm.
+def batch_norm_stats(x, eps):
+    variance, mean = torch.var_mean(x, list_other_dimensions(x), correction=0)
+    return mean, (variance + eps).rsqrt()
+
+
+def batch_norm_gather_stats(x, means, invstds, running_mean, running_var, momentum, eps, counts):
+    total = counts.sum()
+    shares = (counts / total).unsqueeze(1)
+    mean = (shares * means).sum(0)
+    variance = (shares * (invstds**-2 - eps + (means - mean) ** 2)).sum(0)
+    if running_mean is not None:
+        running_mean.lerp_(mean, momentum)
+        running_var.lerp_(variance * total / (total - 1), momentum)
+    return mean, (variance + eps).rsqrt()
+
+
+def batch_norm_elemt(x, weight, bias, mean, invstd, _eps):
+    scale = invstd if weight is None else invstd * weight
+    shift = -mean * scale if bias is None else bias - mean * scale
+    return x * spread_over_channels(scale, x) + spread_over_channels(shift, x)
+
+
+def batch_norm_backward_reduce(gradient, x, mean, invstd, *_):
+    others = list_other_dimensions(x)
+    total = gradient.sum(others)
+    product = (gradient * (x - spread_over_channels(mean, x))).sum(others)
+    return total, product, product * invstd, total.clone()
+
+
+def batch_norm_backward_elemt(gradient, x, mean, invstd, weight, total, product, counts):
+    count = counts.sum()
+    centered = x - spread_over_channels(mean, x)
+    projection = centered * spread_over_channels(invstd**2 * product / count, x)
+    scale = spread_over_channels(invstd if weight is None else invstd * weight, x)
+    return (gradient - spread_over_channels(total / count, x) - projection) * scale
+
+
 HOST_KERNELS = {
+    "batch_norm_stats": batch_norm_stats,
+    "batch_norm_gather_stats_with_counts": batch_norm_gather_stats,
+    "batch_norm_elemt": batch_norm_elemt,
+    "batch_norm_backward_reduce": batch_norm_backward_reduce,
+    "batch_norm_backward_elemt": batch_norm_backward_elemt,
     "_softmax": widen_first(torch._softmax),
     "_log_softmax": widen_first(torch._log_softmax),
     "_softmax_backward_data": narrow_last(torch._softmax_backward_data),

@@ -458,6 +458,8 @@ int stand_in_read_context_mask() { return context_mask; }
 
 void stand_in_break_device() { lasting_error = cudaErrorECCUncorrectable; }
 
+void stand_in_trigger_assertion() { lasting_error = cudaErrorAssert; }
+
 // Errors.
 
 cudaError_t cudaPeekAtLastError() { return lasting_error ? lasting_error.load() : last_error; }

@@ -186,6 +186,14 @@ def test_shared_gpu_is_rejected(uuids: dict[torch.device, str]) -> None:
         connect(store, names, 0, GPU, lambda: False)
 
 
+def test_members_with_other_host_ids_share_a_gpu(uuids, monkeypatch) -> None:
+    uuids[GPU] = "a"
+    monkeypatch.setenv("NCCL_HOSTID", "second")
+    store = dist.HashStore()
+    store.set("gpu/0", "a")
+    assert not connect(store, ["w0", "w1"], 1, GPU, lambda: False).aborted
+
+
 def test_connect_fails_when_a_member_dies(
     uuids: dict[torch.device, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

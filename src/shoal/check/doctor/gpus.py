@@ -40,7 +40,7 @@ class Scenario:
     """One launch.
 
     Attributes:
-        workers: How many it ends with, each on its own GPU.
+        workers: How many it ends with. They share the GPUs if those are too few.
         joins: It starts with one, and a second joins during training.
         is_required: If it fails, the later ones would fail for the same reason.
     """
@@ -98,12 +98,13 @@ def inspect_gpus(directory: Path) -> GpuMachine:
 
 
 def check_gpus(machine: GpuMachine, directory: Path) -> Iterator[Check]:
-    """Run each scenario that the machine allows in a folder of ``directory``, and yield its result."""
+    """Run each scenario in a folder of ``directory``, and yield its result."""
     obstacle = ""
     if machine.error:
         obstacle = "the GPUs could not be listed"
         yield Check(name="CUDA", level="trap", value=machine.error)
     elif not machine.gpus:
+        obstacle = "there is no GPU"
         yield Check(
             name="CUDA",
             level="trap",
@@ -111,12 +112,13 @@ def check_gpus(machine: GpuMachine, directory: Path) -> Iterator[Check]:
             fix="Check that torch is a CUDA build, the driver and CUDA_VISIBLE_DEVICES",
         )
     for scenario in list_scenarios(machine.gpus):
-        if obstacle or scenario.workers > machine.gpus:
-            shortage = f"needs {_count(scenario.workers, 'GPU')}, found {machine.gpus}"
-            yield Check(name=scenario.name, level="skip", value=obstacle or shortage)
+        if obstacle:
+            yield Check(name=scenario.name, level="skip", value=obstacle)
             continue
         try:
-            check = run_scenario(scenario, directory / scenario.name.replace(" ", "-"))
+            check = run_scenario(
+                scenario, directory / scenario.name.replace(" ", "-"), machine.gpus
+            )
             if check.level == "trap" and scenario.is_required:
                 obstacle = f'"{scenario.name}" failed'
         except _Hang as hang:
@@ -125,7 +127,7 @@ def check_gpus(machine: GpuMachine, directory: Path) -> Iterator[Check]:
         yield check
 
 
-def run_scenario(scenario: Scenario, directory: Path) -> Check:
+def run_scenario(scenario: Scenario, directory: Path, gpus: int) -> Check:
     directory.mkdir()
     size = "1" if scenario.joins else f"{scenario.workers}:{scenario.workers}"
     options = [
@@ -136,6 +138,8 @@ def run_scenario(scenario: Scenario, directory: Path) -> Check:
         "--run-dir=run",
         "--no-report",
     ]
+    if scenario.workers > gpus:
+        options.append("--share-gpus")
     if scenario.joins:
         (directory / "join.toml").write_text(_JOIN_EVENT)
         options.append("--script=join.toml")
@@ -145,10 +149,10 @@ def run_scenario(scenario: Scenario, directory: Path) -> Check:
     if scenario.replica_size > 1:
         script.append("--shard")
     code = _run(["-m", "shoal", "run", *options, *script], directory / "launcher.log")
-    return judge(scenario, directory, code)
+    return judge(scenario, directory, code, gpus)
 
 
-def judge(scenario: Scenario, directory: Path, code: int) -> Check:
+def judge(scenario: Scenario, directory: Path, code: int, gpus: int) -> Check:
     """Judge a launch by its exit code and the files that it has left."""
     # A worker that is lost by itself is replaced, so the weights alone would not show it.
     exits = [row for row in read_events(directory / "run") if row["kind"] == "worker_exited"]
@@ -173,7 +177,10 @@ def judge(scenario: Scenario, directory: Path, code: int) -> Check:
     for found, wanted in pairs:
         if not abs(found - wanted) <= TOLERANCE:  # A NaN fails too.
             return _fail(scenario, f"a weight is {found:.12g} instead of {wanted:.12g}")
-    return ok(scenario.name, f"plain PyTorch's weights on {_count(scenario.workers, 'GPU')}")
+    place = _count(scenario.workers, "GPU")
+    if scenario.workers > gpus:
+        place = f"{scenario.workers} workers that share {_count(gpus, 'GPU')}"
+    return ok(scenario.name, f"plain PyTorch's weights on {place}")
 
 
 def _describe_exit(event: dict[str, object], directory: Path) -> str:

@@ -225,7 +225,7 @@ def _check_gpus(machine: Machine, workers: int, device: str) -> Check:
         name="GPUs",
         level="warn",
         value=f"{machine.gpus}, {workers} workers",
-        rule="Each worker needs its own GPU",
+        rule="Workers take turns on a GPU with --share-gpus, and are refused without it",
         fix=f'Start at most {machine.gpus} workers, or pass device="cpu" to shoal.init',
     )
 

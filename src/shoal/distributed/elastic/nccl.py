@@ -263,16 +263,17 @@ def exit_if_stuck(device: torch.device, step_seconds: float) -> Iterator[None]:
 
 
 def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torch.device) -> None:
-    """Require a separate GPU for each member. The lowest rank keeps a shared one."""
-    store.set(f"gpu/{rank}", str(torch.cuda.get_device_properties(device).uuid))
+    """Apply NCCL's rule that members with the same host id need separate GPUs. The lowest rank stays."""
+    uuid = torch.cuda.get_device_properties(device).uuid
+    store.set(f"gpu/{rank}", f"{uuid}{os.environ.get('NCCL_HOSTID', '')}")
     found = [store.get(f"gpu/{other}") for other in range(len(names))]
     first = found.index(found[rank])
     if first != rank:
         raise UsageError(
             f"{UNUSABLE_DEVICE} "
-            f"{names[first]} already uses {device}, and NCCL cannot share a GPU. Omit the "
-            "device argument so that each worker gets its own, or start fewer workers on "
-            "this machine."
+            f"{names[first]} already uses {device}. Choose the GPU by LOCAL_RANK, so that each worker "
+            "gets its own. If this machine has too few, start fewer workers, or pass --share-gpus to "
+            "`shoal run`."
         )
     if len(set(found)) < len(found):
         raise RuntimeError("two members share a GPU")

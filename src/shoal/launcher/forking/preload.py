@@ -68,7 +68,7 @@ def is_per_process(name: str) -> bool:
     """Return whether a variable may differ between the forks of one server."""
     if name.startswith("SHOAL_"):
         return name not in COMMON_VARIABLES
-    return name in _TORCHRUN_VARIABLES
+    return name in _TORCHRUN_VARIABLES or name == "NCCL_HOSTID"
 
 
 def correct_rank_holders() -> None:

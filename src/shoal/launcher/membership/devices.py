@@ -1,7 +1,8 @@
 """Count failures per device, and set aside the devices on which workers keep failing.
 
-A device is a ``LOCAL_RANK``, which selects a worker's GPU. Each launcher decides about its own devices, and
-keeps that through a takeover. The supervisor only collects the lists, and passes on the user's releases.
+A device is a ``LOCAL_RANK``, which selects a worker's GPU. Under ``--share-gpus``, several devices stand for
+one GPU. Each launcher decides about its own devices, and keeps that through a takeover. The supervisor only
+collects the lists, and passes on the user's releases.
 """
 
 from __future__ import annotations
