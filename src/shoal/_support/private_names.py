@@ -157,7 +157,6 @@ SHARDING = PrivateNames(
         "checkpoint.state_dict_saver:": "_save_state_dict _ThreadBasedAsyncCheckpointExecutor",
         "device_mesh:DeviceMesh": "_dim_group_names _get_root_mesh _init_backend _pg_registry _rank",
         "fsdp._fully_shard._fsdp_param:FSDPParam": "_unsharded_param",
-        "fsdp._fully_shard._fsdp_state:FSDPState": "_fsdp_param_groups",
         "fsdp._fully_shard._fully_shard:": "_get_mesh_info _get_post_forward_mesh_info",
         "fsdp._fully_shard._fully_shard:FSDPModule": "_get_fsdp_state",
         "fsdp._fully_shard._fully_shard:fully_shard": "_fsdp_use_orig_params _is_fsdp_managed_module",
@@ -311,6 +310,8 @@ UNCHECKED = {
     "_raw_saved_target _saved_ignore_index _saved_reduction _saved_target _saved_weight",
     "Only some versions of torch have them, and the others need no substitute.": "_allgather_base "
     "_ensure_backend_registered _plugins _reduce_scatter_base",
+    "Each torch has one of the two, and a read of neither is refused.": "_fsdp_param_group "
+    "_fsdp_param_groups",
     "An unpickler admits them, and names whatever it refuses.": "_codecs _core _frombuffer _local "
     "_reconstruct _array_reconstructor _compile _mareconstruct _pickle _unpickle _libs _new_Index "
     "_new_DatetimeIndex _restore_array _timedelta_unpickle _unpickle_block _unpickle_timestamp",

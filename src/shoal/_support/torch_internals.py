@@ -194,7 +194,11 @@ def list_composable_modules() -> list[nn.Module]:
 
 def list_fsdp_groups(module: Any) -> list[Any]:
     """Return the parameter groups of an FSDP module. Each has a ``gradient_divide_factor``."""
-    return _attribute("_fsdp_param_groups")(_attribute("_get_fsdp_state")(module)())
+    state = _attribute("_get_fsdp_state")(module)()
+    if hasattr(state, "_fsdp_param_groups"):
+        return state._fsdp_param_groups
+    group = _attribute("_fsdp_param_group")(state)  # In torch 2.11, a module has at most one.
+    return [] if group is None else [group]
 
 
 def list_unsharded_parameters(module: Any) -> list[nn.Parameter]:
