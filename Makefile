@@ -126,7 +126,7 @@ $(CUDA_VENV)/.installed: pyproject.toml constraints.txt | $(STAMP)
 	touch $@
 
 $(CUDA_VENV)/trl/site-packages: $(addprefix tests/frameworks/requirements-,trl.txt bitsandbytes.txt) | $(CUDA_VENV)/.installed
-	$(INSTALL) --python $(CUDA_VENV) --target $@ datasets
+	$(INSTALL) --python $(CUDA_VENV) --target $@ datasets pycocotools
 	$(INSTALL) --python $(CUDA_VENV) --target $@ --no-deps peft $(addprefix --requirement ,$^)
 	touch $@
 

@@ -1,59 +1,53 @@
-"""``python -m benchmarks SUITE [--rows step,kill,...] [--quick] [--pairs N] [--json]``."""
+"""``python -m benchmarks SUITE [--rows step,kill,...] [--quick] [--pairs N] [--json]``.
+
+The suite ``gpu`` has options of its own: see ``python -m benchmarks gpu --help``.
+"""
 
 from __future__ import annotations
 
 import argparse
+import importlib
 import json
 import sys
 from pathlib import Path
 
-from benchmarks import (
-    adapters,
-    advice,
-    data,
-    elastic,
-    goodput,
-    order,
-    plain_loop,
-    probe,
-    recipes,
-    resize,
-    sharding,
-    slow_link,
-    study,
-    sync,
-    variables,
-    whole_job,
-)
 from benchmarks.pairing import format_row
-from benchmarks.storage import suite as storage
+
+# They are imported on use, because each needs other libraries.
+SUITES = {
+    "whole-job": "whole_job",
+    "adapters": "adapters",
+    "data": "data",
+    "elastic": "elastic",
+    "goodput": "goodput",
+    "sharding": "sharding",
+    "slow-link": "slow_link",
+    "plain-loop": "plain_loop",
+    "ledger": "storage.suite",
+    "study": "study",
+    "sync": "sync",
+    "recipes": "recipes",
+    "resize": "resize",
+    "probe": "probe",
+    "advice": "advice",
+    "variables": "variables",
+    "order": "order",
+}
 
 
 def main() -> None:
+    sys.path.insert(
+        0, str(Path(__file__).resolve().parents[1] / "src")
+    )  # shoal need not be installed.
+    if sys.argv[1:2] == ["gpu"]:
+        from benchmarks.gpu import command
+
+        sys.exit(command.main(sys.argv[2:]))
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    known = {
-        "whole-job": whole_job,
-        "adapters": adapters,
-        "data": data,
-        "elastic": elastic,
-        "goodput": goodput,
-        "sharding": sharding,
-        "slow-link": slow_link,
-        "plain-loop": plain_loop,
-        "ledger": storage,
-        "study": study,
-        "sync": sync,
-        "recipes": recipes,
-        "resize": resize,
-        "probe": probe,
-        "advice": advice,
-        "variables": variables,
-    }
     paired_suites = ("whole-job", "goodput", "slow-link", "plain-loop")
     with_pairs = ", ".join(paired_suites)
-    parser.add_argument("name", choices=sorted([*known, "order"]))
-    listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())
-    parser.add_argument("--rows", help=f"groups of rows, separated by commas. {listed}")
+    parser.add_argument("name", choices=sorted([*SUITES, "gpu"]))
+    parser.add_argument("--rows", help="groups of rows, with commas. A wrong name lists them all")
     parser.add_argument("--quick", action="store_true", help="fewer repeats")
     parser.add_argument("--pairs", type=int, help=f"runs of each system in {with_pairs}")
     parser.add_argument("--out", type=Path, help="for advice: keep results here, and resume")
@@ -67,10 +61,12 @@ def main() -> None:
         options = {"out": arguments.out, "data": arguments.data}
     elif arguments.out or arguments.data:
         parser.error("--out and --data apply only to advice.")
+    if arguments.name == "gpu":
+        parser.error("Put the options of gpu after its name.")
+    module = importlib.import_module(f"benchmarks.{SUITES[arguments.name]}")
     if arguments.name == "order":
-        rows = order.run()
+        rows = module.run()
     else:
-        module = known[arguments.name]
         groups = arguments.rows.split(",") if arguments.rows else module.GROUPS
         unknown = sorted(set(groups) - set(module.GROUPS))
         if unknown:

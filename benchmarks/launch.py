@@ -17,6 +17,7 @@ from pathlib import Path
 
 from shoal.launcher.worker_group import MALLOC_TUNABLES
 
+ROOT = Path(__file__).resolve().parents[1]
 MALLOC_SETTINGS = {"GLIBC_TUNABLES": MALLOC_TUNABLES}
 """What ``shoal run`` gives its workers. Both sides of a comparison get it, since any launcher can."""
 
@@ -30,8 +31,8 @@ for _ in range(int(sys.argv[2])):
 
 
 def environment(variables: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Return an environment that uses one thread and can import this package."""
-    paths = [str(Path(__file__).resolve().parents[1]), os.environ.get("PYTHONPATH", "")]
+    """Return an environment that uses one thread and can import this package and its shoal."""
+    paths = [str(ROOT), str(ROOT / "src"), os.environ.get("PYTHONPATH", "")]
     return {
         **os.environ,
         "OMP_NUM_THREADS": "1",
