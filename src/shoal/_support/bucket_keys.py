@@ -30,14 +30,19 @@ _LAUNCHERS = (
     rf"(lease|control|uploads)\.json|(agents/[0-9a-f]{{16}}|probes)/[0-9a-f]{{16}}"
     rf"|{JOIN_KEY.pattern}"
 )
-# A checkpoint of torch.distributed.checkpoint needs its hidden `.metadata`.
-_HIDDEN = r"(.*/)?(\.(?!metadata\Z).*|/.*)?"
+HIDING_DOT = r"\.(?!metadata\Z|hydra/|\./)"
+"""What hides a name. Hydra keeps its configuration in ``.hydra``, and a DCP checkpoint needs ``.metadata``."""
+_HIDDEN = rf"(.*/)?({HIDING_DOT}.*|/.*)?"
 NOT_A_FILE = re.compile(
     rf"{_CHECKPOINT_OR_PART}|{_HIDDEN}|{_LAUNCHERS}|{WRITER_KEY.pattern}", re.DOTALL
 )
 _SHOALS = re.compile(
     rf"{_CHECKPOINT_OR_PART}|{APPENDED.pattern}|(run|advice)\.json|{WRITER_KEY.pattern}|\.saves/.*",
     re.DOTALL,
+)
+_SCRATCH = re.compile(
+    r"^/(dev|proc|sys)/|\.(lock|pid|pyc)$|(^|/)(\.[^/]*\.part|cache-[0-9a-f_of]+\.arrow)$"
+    r"|(^|/)((__pycache__|torchinductor_[^/]*|\.triton|\.best-model)/|[._]shoal-)"
 )
 _FRAMEWORK_CHECKPOINT = re.compile(r"(.*/)?(checkpoint-\d+/.*|[^/]*\.ckpt)", re.DOTALL)
 _WEIGHTS = re.compile(
@@ -74,6 +79,16 @@ def is_script_file(name: str) -> bool:
 def is_script_output(name: str) -> bool:
     """Exclude the versions that were set aside."""
     return is_script_file(name) and not name.startswith(f"{OTHER_VERSIONS}/")
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether a relative path has a hidden part. A directory's must end with a slash."""
+    return bool(re.search(rf"(^|/){HIDING_DOT}", name))
+
+
+def is_scratch(name: str) -> bool:
+    """Return whether a file is a lock, a draft, compiled code or a copy of shoal's, which nobody misses."""
+    return bool(_SCRATCH.search(name))
 
 
 def is_framework_checkpoint(name: str) -> bool:

@@ -80,10 +80,6 @@ class CreatedFiles:
             elif len(self._early) < _MAX_EARLY_PATHS:
                 self._early |= dict.fromkeys(paths, self.point)
 
-    def has_just_created(self, path: Path) -> bool:
-        """Whether this worker's present set-up has created the path."""
-        return path in self._early
-
     def note_collective(self) -> None:
         self.point = self.point._replace(collectives=self.point.collectives + 1)
 

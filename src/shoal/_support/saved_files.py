@@ -1,12 +1,15 @@
-"""Choose which of a script's files the launcher uploads, if the run is in a bucket.
+"""Choose which of a script's files are results, which the launcher uploads if the run is in a bucket.
 
-| The script writes | Uploaded |
+| Where | Results |
 |---|---|
-| In a cache, or to a temporary file | No. The launcher names a model that is left in the temporary directory |
-| In a trainer's output directory, or a logger's | Yes |
-| In a directory that its set-up has made and entered, as Hydra's | Small files, but no subdirectory of data |
-| Elsewhere, in its set-up | No, and the launcher names them as inputs. A log that stays open is |
-| Elsewhere, later | Up to ``MAX_OTHER_FILES``. The launcher names the rest at its end |
+| In a directory that the run has created, in one of the next row | All files |
+| Under the working directory or an output directory | The files that the run's processes write |
+| Elsewhere | The weights that a worker saves |
+
+An output directory is one that a trainer names, or to which a worker saves weights.
+
+Hidden files and caches are no results. Nor are the weights that a set-up writes outside an output directory,
+since they are a download. The launcher names what stays.
 
 A file that is only opened for an update, as a memory map is, counts once it has changed.
 """
@@ -14,29 +17,26 @@ A file that is only opened for an update, as a memory map is, counts once it has
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
-import re
 import tempfile
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from shoal._support import file_events
-from shoal._support.bucket import Bucket, StoredObject
-from shoal._support.bucket_keys import OTHER_VERSIONS, is_named_as_model, is_script_output
+from shoal._support.bucket_keys import (
+    OTHER_VERSIONS,
+    is_hidden,
+    is_scratch,
+    is_script_output,
+    is_weights,
+)
 from shoal._support.file_events import Action, Change
-from shoal._support.file_versions import is_log, list_open_writers
-from shoal._support.upload_notes import Role, UploadNotes, link_file, name_key, read_stamp
+from shoal._support.file_versions import find_writers, is_directory, is_log
+from shoal._support.upload_notes import Role, UploadNotes, name_key, read_stamp
 from shoal._support.worker_env import worker_env
 
-MAX_OTHER_FILES = 1000
-"""More are a cache with a file per sample, rather than results."""
-_MAX_LISTED_FILES = 100_000
-_MAX_CONFIGURATION_BYTES = 2**22
-_SCRATCH = re.compile(
-    r"^/(dev|proc|sys)/|\.(lock|pid|pyc)$|/\.[^/]*\.part$|/cache-[0-9a-f_of]+\.arrow$"
-    r"|/(__pycache__|torchinductor_[^/]*|\.triton|\.cache|\.git|\.best-model)/|/[._]shoal-"
-)
+_log = logging.getLogger(__name__)
 
 
 class SavedFiles:
@@ -64,73 +64,156 @@ class SavedFiles:
         self.before_release: list[Callable[[], None]] = []
         self._run_dir = run_dir
         self._pid = os.getpid()
-        self._outputs: set[Path] = set()
-        self._searched: set[Path] = set()
-        self._entered: set[Path] = set()
         self._caches = file_events.list_caches()
         self._temporary = Path(tempfile.gettempdir()).resolve()
-        self._trained_since_ns: int | None = None
+        # The directories under which this process's writes count, and those that no other run uses.
+        self._places = {self.start_dir, run_dir}
+        self._outputs = {run_dir}
+        self._is_training = False
         self._has_ended = False
-        self._other_files: set[Path] = set()
-        self._open_logs: set[Path] = set()
+        self._created: set[Path] = set()
         self._updated: dict[Path, tuple[int, int] | None] = {}
-        self._unsaved: set[Path] = set()
+        self._staying: set[Path] = set()
+        self._unlinked: set[Path] = set()
 
     def name_key(self, path: Path) -> str:
         return name_key(path, self._run_dir, self.start_dir)
 
+    # Which files are results
+
     def add_outputs(self, directories: Iterable[Path], *, is_shared: bool = False) -> None:
-        """The working directory is none, since the script's inputs are there too.
+        """Count the files under these directories, also those that are written already.
 
         Args:
-            is_shared: Whether other runs write there too. Only the writes that are seen count then.
+            is_shared: Whether other runs may write there too. Only the writes that are seen count then.
         """
         resolved = {Path(os.path.realpath(directory)) for directory in directories}
-        resolved -= {self.start_dir, *self.start_dir.parents}
+        above = {self.start_dir, *self.start_dir.parents}
         if is_shared:
-            resolved -= {self._temporary, *self._caches, Path(os.path.expanduser("~")).resolve()}
+            resolved -= {*above, self._temporary, *self._caches, Path.home().resolve()}
+        outputs = set() if is_shared else resolved - above
+        if resolved <= self._places and outputs <= self._outputs:
+            return
+        self._places |= resolved
+        self._outputs |= outputs
+        with file_events.unobserved(), contextlib.suppress(OSError):
+            self.notes.note_paths("place", resolved)
+            for path in [each for each in self._staying if not resolved.isdisjoint(each.parents)]:
+                self._offer(path)
+
+    def is_hidden(self, path: Path) -> bool:
+        """A hidden directory does not count if the user has chosen it, or one in it, for the run."""
+        return is_hidden(os.path.relpath(path, self._find_place(path) or self.start_dir))
+
+    def _find_place(self, path: Path) -> Path | None:
+        """A cache or the temporary directory may be in a place, and a place in one of these."""
+        for parent in path.parents:
+            if parent in self._places:
+                return parent
+            if parent in self._caches or parent == self._temporary:
+                break
+        return None
+
+    def _find_cache(self, path: Path) -> Path | None:
+        caches = filter(path.is_relative_to, self._caches)
+        return None if self._find_place(path) else next(caches, None)
+
+    def _is_scratch(self, path: Path) -> bool:
+        place = self._find_place(path)
+        return is_scratch(str(path if place in (None, Path("/")) else path.relative_to(place)))
+
+    def _is_result(self, path: Path) -> bool:
+        if self.is_hidden(path) or self._find_cache(path):
+            return False
+        if path in self.from_setup and is_weights(path.name):
+            return not self._outputs.isdisjoint(path.parents)
+        return self._find_place(path) is not None or self._is_saved_model(path)
+
+    def _is_saved_model(self, path: Path) -> bool:
+        """A data loader's process saves samples with the same suffixes."""
+        return is_weights(path.name) and path not in self.from_setup and os.getpid() == self._pid
+
+    # What the script does
+
+    def before_change(self, change: Change) -> None:
+        with file_events.unobserved():
+            if change.action is Action.REMOVE:
+                self._forget(change.path)
+            elif change.source is not None:
+                self._note_move(change.source, change.path, change.action)
+            elif change.action is not Action.CREATE:
+                self._note_write(change.path, change.action)
+            elif not (os.path.lexists(change.path) or change.path.is_relative_to(self._run_dir)):
+                self._created.add(change.path)  # a directory, a link, or a command's argument
+
+    def _note_move(self, source: Path, target: Path, action: Action) -> None:
+        """An older directory's files do not become the run's by a new name."""
+        is_own = source in self._created or not is_directory(source)
+        if source in self._created:
+            self._created.add(target)
+        for file in _list_files(source):
+            is_written = is_own or self.has_written(file)
+            if action is Action.RENAME:
+                self._forget(file)
+            if is_written:
+                self._note_write(target / file.relative_to(source), Action.RENAME)
+
+    def _note_write(self, path: Path, action: Action) -> None:
+        is_inside = path.is_relative_to(self._run_dir)
+        if (is_inside and not is_script_output(self.name_key(path))) or self._is_scratch(path):
+            return
+        if action is Action.WRITE and os.path.lexists(path):
+            self._updated.setdefault(path, read_stamp(path))
+            if self._is_training and path.is_file() and is_log(path):
+                self._offer(path)
+        elif self._is_training:
+            self._release(path)
+            self._offer(path)
         else:
-            self._searched |= resolved
-        self._outputs |= resolved
-        if self._trained_since_ns is not None:
-            self._link_setup_files()
+            self.from_setup.add(path)
+            if is_inside:
+                self.notes.note_setup(self.name_key(path), is_from_setup=True)
 
-    def add_entered_directory(self, directory: Path) -> None:
-        """Upload the small files of a working directory that the set-up has made, such as a configuration.
+    def _forget(self, path: Path) -> None:
+        """What a set-up removes is put back, so it stays in the bucket."""
+        self._staying.discard(path)
+        if not self._is_training:
+            return
+        if self.role is Role.PRIMARY and path in self.from_setup:
+            self.claim_setup_file(path)
+        link = self._run_dir / self.name_key(path)
+        if link.is_symlink() and self._is_linked(path) and not path.is_relative_to(self._run_dir):
+            link.unlink(missing_ok=True)
 
-        It is no output directory, since the set-up may also download a data set there.
-        """
-        self._entered |= {directory, directory / ".hydra"}
+    def keep(self, path: Path) -> None:
+        """Count a model that was just saved, whatever its name. A directory becomes an output directory."""
+        if path.is_dir():
+            self.add_outputs([path])
+        elif path.is_file() and not self.is_hidden(file := path.parent.resolve() / path.name):
+            self._link(file)
 
-    def note_script_end(self) -> None:
-        """From now on, the end of the set-up does not mean that training begins."""
-        self._has_ended = True
+    # The worker's life
 
     def end_setup(self) -> None:
-        if self._trained_since_ns is None and not self._has_ended:
-            self._trained_since_ns = time.time_ns()
-            self._keep_open_logs()
-            self._link_setup_files()
+        if self._is_training or self._has_ended:
+            return
+        with file_events.unobserved():
+            try:
+                self._hand_in_setup()
+            except OSError:  # The disk is full.
+                self._unlinked.update(filter(self._is_result, self.from_setup))
+            self._is_training = True
+            for path in list(self._updated):  # The later rows of an open log announce no change.
+                is_wanted = self.role is not Role.OTHER and self.name_key(path) not in self.left_out
+                with contextlib.suppress(OSError):
+                    if is_wanted and path.is_file() and find_writers(path.stat()) and is_log(path):
+                        self._offer(path)
 
-    def _keep_open_logs(self) -> None:
-        """Their later rows announce no change. Where the workers share a name, the primary's log counts."""
-        files = {(each.st_dev, each.st_ino) for each in list_open_writers().values()}
-        for path in self.from_setup | self._updated.keys():
-            with file_events.unobserved(), contextlib.suppress(OSError):
-                status = path.stat()
-                if (status.st_dev, status.st_ino) in files and path.is_file() and is_log(path):
-                    self._open_logs.add(path)
-                    if self.role is Role.PRIMARY and self.name_key(path) not in self.left_out:
-                        self.adopt(path)
-                    elif self.role is None:
-                        self._link(path)
-
-    def _link_setup_files(self) -> None:
-        for path in filter(self._is_output, list(self.from_setup)):
-            if self.role is Role.PRIMARY and self.name_key(path) not in self.left_out:
-                self.claim_setup_file(path)
-            elif path.is_file():
-                self._link(path)
+    def _hand_in_setup(self) -> None:
+        self.add_outputs([Path.cwd()], is_shared=True)  # The set-up may have entered another.
+        self.from_setup |= self._find_unseen()
+        for path in filter(Path.is_file, list(self.from_setup)):
+            self._offer(path)
 
     def set_role(self, role: Role) -> None:
         if self.role is Role.PRIMARY and role is Role.OTHER:
@@ -140,10 +223,94 @@ class SavedFiles:
         with contextlib.suppress(OSError):
             self.notes.write_role(self.name, role)
 
+    def note_script_end(self) -> None:
+        """From now on, the end of the set-up does not mean that training begins."""
+        self._has_ended = True
+
+    def close(self, *, is_restart_mode: bool = False, has_failed: bool = False) -> bool:
+        """Add the files whose writes were not seen. Return whether the launcher knows of all results."""
+        # Without a step, a script in restart mode may have resumed at its end, or have compiled its steps.
+        # Any other has failed in its set-up, has joined too late, or does not train.
+        has_results = (
+            self._is_training or is_restart_mode or not (has_failed or worker_env.run_files)
+        )
+        if os.getpid() != self._pid or not has_results:
+            return True
+        try:
+            with file_events.unobserved():
+                self._add_last_files()
+        except OSError as error:
+            _log.error("Cannot note the script's results in %s: %s", self._run_dir, error)
+            return False
+        return True
+
+    def _add_last_files(self) -> None:
+        if not self._is_training:
+            self.add_outputs([Path.cwd()], is_shared=True)
+            for path in filter(Path.is_file, list(self.from_setup)):
+                self._release(path)
+                self._offer(path)
+        changed = {path for path, stamp in self._updated.items() if read_stamp(path) != stamp}
+        for path in filter(Path.is_file, changed | self._find_unseen()):
+            # It may be the primary's, on a disk that they share. Then it must not replace that one's.
+            is_in_doubt = self.role is Role.OTHER and not self._is_linked(path)
+            self._offer(path)
+            if is_in_doubt:
+                self.notes.note_setup(self.name_key(path), is_from_setup=True)
+        for path in filter(Path.is_file, self._unlinked):
+            self._create_link(path)
+
+    def _find_unseen(self) -> set[Path]:
+        """Return what native code or a child process has written in the directories that the run has made.
+
+        One that has only served as a parent, such as ``outputs/``, may hold another run's directory too.
+        """
+        self.notes.refresh()
+        own = {path for path in self._created if os.path.lexists(path)}
+        self.notes.note_paths("created", own - self.notes.paths["created"])
+        created = own | self.notes.paths["created"]
+        parents = {path.parent for path in created if is_directory(path)} - self._outputs
+        found: set[Path] = set()
+        for path in created:
+            found.update(path.glob("*") if path in parents else _list_files(path))
+
+        def is_unseen(path: Path) -> bool:
+            is_known = self.has_written(path) or self.name_key(path) in self.notes.from_setup
+            return path.is_file() and not (is_known or self._is_scratch(path))
+
+        return set(filter(is_unseen, found))
+
+    # What the launcher is told
+
+    def _offer(self, path: Path) -> None:
+        """Have a file uploaded if it is a result, and named otherwise."""
+        is_from_setup = path in self.from_setup
+        if not self._is_result(path):
+            self._leave(self._find_cache(path) or path)
+            if is_from_setup and is_weights(
+                path.name
+            ):  # or another worker would find it at its end
+                self.notes.note_setup(self.name_key(path), is_from_setup=True)
+            return
+        self._staying.discard(path)
+        if is_from_setup:
+            self.notes.note_setup_stamp(self.name_key(path), path)
+            if self.role is Role.PRIMARY and self.name_key(path) not in self.left_out:
+                self._release(path)
+        elif self._is_saved_model(path):  # Its configuration and its tokenizer are beside it.
+            self.add_outputs([path.parent], is_shared=path.parent not in self._created)
+        self._link(path)
+
+    def _leave(self, path: Path) -> None:
+        if path not in self._staying:
+            self._staying.add(path)
+            with contextlib.suppress(OSError):
+                self.notes.note_staying(path)
+
     def claim_setup_file(self, path: Path) -> None:
-        """Let the file replace the bucket's version."""
-        is_result = self._is_output(path) or path in self._open_logs  # Any other is an input.
-        if is_result and path.is_file():
+        """Let the file replace the bucket's version, if it is a result."""
+        if path.is_file() and self._is_result(path):
+            self.notes.note_setup_stamp(self.name_key(path), path)
             self.adopt(path)
 
     def adopt(self, path: Path) -> None:
@@ -152,154 +319,39 @@ class SavedFiles:
         self.notes.note_setup(self.name_key(path), is_from_setup=False)
         self._link(path)
 
-    def before_change(self, change: Change) -> None:
-        if change.action is Action.CREATE and change.source is None:
-            return  # It is a directory or a link. The search at the end finds the links.
-        with file_events.unobserved():
-            if change.action is Action.REMOVE:
-                self._forget(change.path)
-            elif change.source is None:
-                self._note_write(change.path, change.action)
-            else:
-                for file in _list_files(change.source):
-                    if change.action is Action.RENAME:
-                        self._forget(file)
-                    self._note_write(change.path / file.relative_to(change.source), Action.RENAME)
+    def _release(self, path: Path) -> None:
+        if path in self.from_setup:
+            self.from_setup.discard(path)
+            self.notes.note_setup(self.name_key(path), is_from_setup=False)
 
-    def _note_write(self, path: Path, action: Action) -> None:
-        is_inside = path.is_relative_to(self._run_dir)
-        if is_inside and not is_script_output(self.name_key(path)):
-            return
-        if self._is_scratch(path):
-            if self._trained_since_ns is not None and self._is_temporary_model(path):
-                self._unsaved.add(path)
-            return
-        if action is Action.WRITE and os.path.lexists(path):
-            if self._trained_since_ns is not None and path.is_file() and is_log(path):
-                self._choose(path)
-            if len(self._updated) < _MAX_LISTED_FILES:
-                self._updated.setdefault(path, read_stamp(path))
-        elif self._trained_since_ns is None:
-            if len(self.from_setup) < _MAX_LISTED_FILES:
-                self.from_setup.add(path)
-            if is_inside:
-                self.notes.note_setup(self.name_key(path), is_from_setup=True)
-        else:
-            if path in self.from_setup:
-                self.adopt(path)
-            self._choose(path)
-
-    def _choose(self, path: Path) -> None:
-        if self._is_output(path) or path in self._other_files:
-            self._link(path)
-        elif os.getpid() != self._pid:
-            return  # A data loader's process writes no results.
-        elif len(self._other_files) < MAX_OTHER_FILES:
-            self._other_files.add(path)
-            self._link(path)
-        elif len(self._unsaved) < _MAX_LISTED_FILES:
-            self._unsaved.add(path)
+    def has_written(self, path: Path) -> bool:
+        """Return whether the file is known to be the run's, whether or not it is a result."""
+        return path in self.from_setup or path in self._staying or self._is_linked(path)
 
     def _link(self, path: Path) -> None:
+        try:
+            with file_events.unobserved():
+                self._create_link(path)
+        except OSError:  # The disk is full, or another worker was faster. The end tries again.
+            self._unlinked.add(path)
+
+    def _create_link(self, path: Path) -> None:
+        if path.is_relative_to(self._run_dir):
+            return
         key = self.name_key(path)
-        with file_events.unobserved(), contextlib.suppress(OSError):
-            if not (self._run_dir / key).is_symlink() and not path.is_relative_to(self._run_dir):
-                self.notes.note_setup(key, is_from_setup=path in self.from_setup)
-                link_file(path, self._run_dir / key)
-        if not self._is_linked(path):  # The disk is full, or another file has its key.
-            self._unsaved.add(path)
+        if (self._run_dir / key).is_symlink() and not self._is_linked(path):
+            key = f"{OTHER_VERSIONS}/{self.name}/{key}"  # Another file has the same key.
+        if not (link := self._run_dir / key).is_symlink():
+            self.notes.note_setup(key, is_from_setup=path in self.from_setup)
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(path)
 
     def _is_linked(self, path: Path) -> bool:
         return os.path.realpath(self._run_dir / self.name_key(path)) == os.path.realpath(path)
 
-    def _forget(self, path: Path) -> None:
-        """What a set-up removes is put back, so it stays in the bucket."""
-        self._other_files.discard(path)
-        if self._trained_since_ns is None:
-            return
-        if self.role is Role.PRIMARY and path in self.from_setup:
-            self.claim_setup_file(path)
-        link = self._run_dir / self.name_key(path)
-        if link.is_symlink() and self._is_linked(path) and not path.is_relative_to(self._run_dir):
-            link.unlink(missing_ok=True)
-
-    def _is_output(self, path: Path) -> bool:
-        if path.is_relative_to(self._run_dir) or not self._outputs.isdisjoint(path.parents):
-            return True
-        stamp = read_stamp(path) if path.parent in self._entered else None
-        return stamp is not None and stamp[0] <= _MAX_CONFIGURATION_BYTES
-
-    def _is_scratch(self, path: Path) -> bool:
-        roots = (self._run_dir, *self._outputs, self.start_dir)
-        root = next(filter(path.is_relative_to, roots), None)
-        if _SCRATCH.search(str(path) if root is None else f"//{path.relative_to(root)}"):
-            return True
-        # An output directory may be in one of these, and one of these in an output directory.
-        places = filter(path.is_relative_to, (*self._caches, self._temporary))
-        return any(root is None or not root.is_relative_to(place) for place in places)
-
-    def _is_temporary_model(self, path: Path) -> bool:
-        is_cached = _SCRATCH.search(str(path)) or any(map(path.is_relative_to, self._caches))
-        return is_named_as_model(path.name) and not is_cached
-
-    def close(self, *, is_restart_mode: bool = False) -> None:
-        """Add the files whose writes were not seen, and name those that stay on this machine."""
-        if os.getpid() != self._pid:
-            return
-        with file_events.unobserved(), contextlib.suppress(OSError):
-            if self._trained_since_ns is None:
-                self._close_untrained(is_restart_mode=is_restart_mode)
-            else:
-                self._link_unseen(self._trained_since_ns)
-                self.notes.note_inputs(self._list_left_here(self.from_setup - self._unsaved))
-            if unsaved := self._list_left_here(self._unsaved):
-                self.notes.note_unsaved(unsaved)
-
-    def _list_left_here(self, paths: Iterable[Path]) -> list[Path]:
-        return [path for path in paths if path.is_file() and not self._is_linked(path)]
-
-    def _close_untrained(self, *, is_restart_mode: bool) -> None:
-        """Without a step, nothing tells inputs from results.
-
-        In restart mode, the script may have resumed from its last checkpoint, or have compiled its steps.
-        """
-        if is_restart_mode:
-            for path in [each for each in self.from_setup if is_named_as_model(each.name)]:
-                self.adopt(path)
-        if is_restart_mode or not worker_env.run_files:  # Or it has joined too late to train.
-            self._unsaved |= self.from_setup
-        self._link_setup_files()
-
-    def _link_unseen(self, since_ns: int) -> None:
-        """Native code may have written them, or another machine that shares the disk."""
-        changed: set[Path] = set()
-        for output in self._searched:
-            for file in _list_files(output):
-                with contextlib.suppress(FileNotFoundError):  # Another worker has removed it.
-                    if file.lstat().st_mtime_ns >= since_ns:
-                        changed.add(file)
-        for path in self._updated.keys() | self.from_setup:
-            stamp = read_stamp(path)
-            if stamp and stamp[1] >= since_ns and stamp != self._updated.get(path):
-                changed.add(path)
-        links = {path: self._run_dir / self.name_key(path) for path in changed}
-        new = [p for p in changed if not (os.path.lexists(links[p]) or self._is_scratch(p))]
-        objects: Mapping[str, StoredObject] = {}
-        with contextlib.suppress(OSError):
-            objects = Bucket(self.url).list() if new else {}
-        for path in new:
-            key, stamp = self.name_key(path), read_stamp(path) or (0, 0)
-            stored = objects.get(key)
-            if stored and stored.size_bytes == stamp[0] and stamp[1] / 1e9 <= stored.time + 1:
-                continue
-            if stored and self.role is Role.OTHER:
-                link_file(path, self._run_dir / OTHER_VERSIONS / self.name / key)
-            else:
-                self._choose(path)
-
 
 def _list_files(path: Path) -> Iterator[Path]:
-    if path.is_dir() and not path.is_symlink():
+    if is_directory(path):
         yield from (Path(top, name) for top, _, names in os.walk(path) for name in names)
     elif path.is_file():
         yield path

@@ -1,7 +1,7 @@
 """What a machine's workers tell its launcher about the script's files, through the run's local directory.
 
-The launcher uploads that directory, and follows links to files. So a file elsewhere is uploaded once it has
-a link under ``external-files/``, and is deleted in the bucket when it or its link is deleted here.
+The launcher uploads that directory, and follows the links under ``external-files/``. So a file elsewhere is
+uploaded once it has such a link, and is deleted in the bucket when it or its link is deleted here.
 """
 
 from __future__ import annotations
@@ -10,20 +10,24 @@ import contextlib
 import enum
 import json
 import os
+import re
 import secrets
 import threading
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from shoal._support.bucket import StoredObject
-from shoal._support.bucket_keys import EXTERNAL_FILES
+from shoal._support.bucket_keys import EXTERNAL_FILES, HIDING_DOT, NOT_A_FILE, OTHER_VERSIONS
 from shoal._support.fs import write_json
 
+LAUNCH_FILE = ".launch"
+"""Names the launch whose files a launcher's directory holds."""
 _MACHINE = ".machine"
 _NOTES = ".notes"
 _ROLES = ".writers"
-_UNSAVED = ".not-uploaded"
-_INPUTS = ".taken-for-inputs"
+_STAYING = ".not-uploaded"
+_SETUP_VERSION = re.compile(rf"{OTHER_VERSIONS}/[a-z]\d+/(.*?)(\.\d+)?")
 
 
 class Role(enum.StrEnum):
@@ -44,14 +48,30 @@ def name_key(path: Path, run_dir: Path, start_dir: Path) -> str:
         return path.relative_to(run_dir).as_posix()
     base = start_dir if path.is_relative_to(start_dir) else path.anchor
     key = (EXTERNAL_FILES / path.relative_to(base)).as_posix()
-    return key.replace("/.", "/_.")  # Hidden files are not uploaded.
+    return re.sub(f"/{HIDING_DOT}", "/_.", key)  # An output directory may be in a hidden one.
 
 
-def link_file(path: Path, link: Path) -> None:
-    link.parent.mkdir(parents=True, exist_ok=True)
-    with contextlib.suppress(FileExistsError):  # It has a link, or is in the run directory.
-        if link != path:
-            link.symlink_to(path.absolute())
+def leads_to_result(path: Path, run_dir: Path) -> bool:
+    """Return False for an entry of the run directory that stands for a file which is not uploaded.
+
+    That is a link of the script's, or a version that a repeated set-up has moved there from any place.
+    """
+    if match := _SETUP_VERSION.fullmatch(path.relative_to(run_dir).as_posix()):
+        names = (match[1], match[1] + (match[2] or ""))
+        places = (run_dir, run_dir / EXTERNAL_FILES)
+        is_linked = any(os.path.lexists(place / name) for place in places for name in names)
+        if not (is_linked or Path(match[1]).resolve().is_relative_to(run_dir.resolve())):
+            return False
+    if not path.is_symlink():
+        return True
+    is_shoals = path.relative_to(run_dir).parts[0] in (EXTERNAL_FILES, OTHER_VERSIONS)
+    if is_shoals and not path.readlink().is_symlink():
+        return True
+    target, run_dir = path.resolve(), run_dir.resolve()
+    key = name_key(target, run_dir, Path.cwd())
+    if target.is_relative_to(run_dir):
+        return target.is_dir() or not NOT_A_FILE.fullmatch(key)
+    return (run_dir / key).is_symlink() and (run_dir / key).readlink() == target
 
 
 def read_stamp(path: Path) -> tuple[int, int] | None:
@@ -70,7 +90,9 @@ class UploadNotes:
         seen: For each key, the ETag of its object that this machine may replace.
         stamps: The size and time of local files that need no upload.
         from_setup: Keys whose files only a set-up has written. They do not replace the run's.
+        setup_stamps: The size and time that files had when their set-up ended.
         obsolete: Keys to delete, although this machine lacks their files.
+        paths: What the workers have ``created``, and each ``place`` under which their writes count.
     """
 
     def __init__(self, run_dir: Path) -> None:
@@ -78,7 +100,9 @@ class UploadNotes:
         self.seen: dict[str, str] = {}
         self.stamps: dict[str, tuple[int, int]] = {}
         self.from_setup: set[str] = set()
+        self.setup_stamps: dict[str, tuple[int, int]] = {}
         self.obsolete: set[str] = set()
+        self.paths: dict[str, set[Path]] = {"created": set(), "place": set()}
         self._read_bytes = 0
         self._lock = threading.Lock()
 
@@ -101,6 +125,13 @@ class UploadNotes:
 
     def note_setup(self, key: str, *, is_from_setup: bool) -> None:
         self._append(key, is_from_setup=is_from_setup)
+
+    def note_setup_stamp(self, key: str, file: Path) -> None:
+        self._append(key, setup_stamp=read_stamp(file))
+
+    def note_paths(self, kind: Literal["created", "place"], paths: Iterable[Path]) -> None:
+        for path in paths:
+            self._append(str(path), kind=kind)
 
     def note_obsolete(self, key: str, *, is_obsolete: bool = True) -> None:
         self._append(key, is_obsolete=is_obsolete)
@@ -127,6 +158,10 @@ class UploadNotes:
             self.seen[key] = row["seen"]
         if row.get("stamp"):
             self.stamps[key] = tuple(row["stamp"])
+        if row.get("setup_stamp"):
+            self.setup_stamps[key] = tuple(row["setup_stamp"])
+        if "kind" in row:
+            self.paths[row["kind"]].add(Path(key))
         for field, keys in (("is_from_setup", self.from_setup), ("is_obsolete", self.obsolete)):
             if row.get(field):
                 keys.add(key)
@@ -148,31 +183,17 @@ class UploadNotes:
     def remove_role(self, worker: str) -> None:
         (self.run_dir / _ROLES / worker).unlink(missing_ok=True)
 
-    def note_unsaved(self, paths: list[Path]) -> None:
-        """Name files that the script has written, and that are not uploaded."""
-        self._add_paths(_UNSAVED, paths)
+    def note_staying(self, path: Path) -> None:
+        """Name a file that the script writes, and that is no result."""
+        with (self.run_dir / _STAYING).open("ab") as file:
+            file.write(os.fsencode(path) + b"\0")
 
-    def take_unsaved(self) -> list[Path]:
-        return self._take_paths(_UNSAVED)
-
-    def note_inputs(self, paths: list[Path]) -> None:
-        """Name files that are not uploaded because a set-up has written them."""
-        if paths:
-            self._add_paths(_INPUTS, paths)
-
-    def take_inputs(self) -> list[Path]:
-        return self._take_paths(_INPUTS)
-
-    def _add_paths(self, list_name: str, paths: list[Path]) -> None:
-        with (self.run_dir / list_name).open("ab") as file:
-            file.write(b"".join(os.fsencode(path) + b"\0" for path in paths))
-
-    def _take_paths(self, list_name: str) -> list[Path]:
+    def take_staying(self) -> set[Path]:
         with contextlib.suppress(FileNotFoundError):
-            names = (self.run_dir / list_name).read_bytes().split(b"\0")[:-1]
-            (self.run_dir / list_name).unlink()
-            return sorted({Path(os.fsdecode(name)) for name in names if os.path.exists(name)})
-        return []
+            names = (self.run_dir / _STAYING).read_bytes().split(b"\0")[:-1]
+            (self.run_dir / _STAYING).unlink()
+            return {Path(os.fsdecode(name)) for name in names if os.path.exists(name)}
+        return set()
 
 
 def _is_running(pid: int) -> bool:

@@ -321,7 +321,8 @@ def test_a_file_is_deleted_only_once_its_replacement_is_uploaded(url, tmp_path, 
     bucket.write("another machine's", b"1")
     uploader = create_uploader(bucket, tmp_path / "run")
     write_files(tmp_path, {"run/old": b"2", "disk/linked": b"3"})
-    (tmp_path / "run/linked").symlink_to(tmp_path / "disk/linked")
+    (tmp_path / "run/external-files").mkdir()
+    (tmp_path / "run/external-files/linked").symlink_to(tmp_path / "disk/linked")
     assert uploader.flush(0) == ""
     (tmp_path / "run/old").rename(tmp_path / "run/new")
     shutil.rmtree(tmp_path / "disk")  # as when it is unmounted
@@ -330,9 +331,9 @@ def test_a_file_is_deleted_only_once_its_replacement_is_uploaded(url, tmp_path, 
     with monkeypatch.context() as failure:
         failure.setattr(bucket, "upload", lambda *_: open("/"))  # noqa: SIM115
         assert uploader.flush(0)
-    assert sorted(bucket.list()) == ["another machine's", "linked", "old"]
+    assert sorted(bucket.list()) == ["another machine's", "external-files/linked", "old"]
     assert uploader.flush(0) == ""
-    assert sorted(bucket.list()) == ["linked", "new"]
+    assert sorted(bucket.list()) == ["external-files/linked", "new"]
 
 
 def test_a_download_does_not_replace_what_the_script_has_written_meanwhile(url, tmp_path):

@@ -1,5 +1,7 @@
 """A script in restart mode has its saves uploaded, and resumes from its own checkpoint on a new machine."""
 
+from pathlib import Path
+
 import pytest
 
 from shoal._support.bucket import Bucket
@@ -52,13 +54,16 @@ from pathlib import Path
 import torch
 
 torch.distributed.init_process_group("gloo")
-Path("data.txt").write_text("downloaded")
+Path("labels.txt").write_text("a b")
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters())
 for _ in range(int(sys.argv[1])):
     model(torch.ones(1)).backward()
     optimizer.step()
     print("step", file=open("train.log", "a"))
+Path.home().joinpath(".aws").mkdir()
+for name in (Path.home() / ".aws/token", Path.home() / "key.json", Path(".env")):
+    name.write_text("a marked " + "secret")
 torch.save(model.state_dict(), "model.pt")
 torch.distributed.destroy_process_group()
 """
@@ -66,14 +71,19 @@ torch.distributed.destroy_process_group()
 
 @pytest.mark.release_check
 @pytest.mark.processes
-@pytest.mark.parametrize(("steps", "keys"), [(2, ["model.pt", "train.log"]), (0, ["model.pt"])])
-def test_its_saves_are_uploaded_but_not_its_data(run, url, tmp_path, monkeypatch, steps, keys):
-    monkeypatch.chdir(tmp_path)
+@pytest.mark.parametrize(("steps", "logs"), [(2, ["train.log"]), (0, [])])
+def test_its_results_are_uploaded_but_no_private_file(run, url, tmp_path, monkeypatch, steps, logs):
+    for name in ("project", "home"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
     launcher = run(SAVES, "--workers=1", run_dir=url, arguments=[str(steps)])
     assert launcher.wait() == 0, launcher.err
     output, bucket = launcher.out + launcher.err, Bucket(url)
-    assert sorted(bucket.list("external-files")) == [f"external-files/{key}" for key in keys]
-    assert bucket.read("external-files/model.pt")[0] == (tmp_path / "model.pt").read_bytes()
+    keys = [f"external-files/{name}" for name in ("labels.txt", "model.pt", *logs)]
+    assert sorted(bucket.list("external-files")) == keys
+    assert not any(b"a marked secret" in bucket.read(key)[0] for key in bucket.list())
+    assert bucket.read("external-files/model.pt")[0] == Path("model.pt").read_bytes()
     assert bucket.list("writers") == {}
     assert f"model: {url}/external-files/model.pt" in output
-    assert ("shoal warning: Only this machine has the script's data.txt." in output) == (not steps)
+    assert f"on this machine: .env, {tmp_path}/home/key.json, {tmp_path}/home/.aws/token." in output

@@ -163,3 +163,37 @@ def test_a_script_with_its_own_loop_needs_no_final_model(create):
     cluster.start_anywhere(0)
     assert cluster.finish(0) == [0]
     assert cluster.summary()["steps"] == 2
+
+
+FORKS = """
+import multiprocessing, os, torch, shoal
+from shoal.fleet.checkpoint.bucket_files import find_bucket
+
+def read_sample():
+    from obstore.store import from_url
+
+    from_url(os.environ["SHOAL_BUCKET_URL"]).head("lease.json")
+
+model = torch.nn.Linear(1, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for _ in fleet.epochs(1):
+    for batch in fleet.batches(torch.ones(2, 1), local_batch=1):
+        fleet.backward(model(batch).mean())
+        fleet.step()
+assert find_bucket().read("lease.json")
+loader = multiprocessing.get_context("fork").Process(target=read_sample, daemon=True)
+loader.start()
+loader.join(60)
+assert loader.exitcode == 0
+"""
+
+
+@pytest.mark.release_check
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_a_forked_loader_can_use_obstore_after_its_workers_requests(
+    run, url, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    launcher = run(FORKS, "--workers=1", "--max-restarts=0", run_dir=url)
+    assert launcher.wait() == 0, launcher.err

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shutil
 import subprocess
 import threading
 import time
@@ -15,18 +14,18 @@ import pytest
 import torch
 
 import shoal
-from shoal._support import created_files, file_events, saved_files
+from shoal._support import file_events, saved_files
 from shoal._support.bucket import Bucket, StoredObject, read_modified_ns
-from shoal._support.created_files import CreatedFiles
-from shoal._support.upload_notes import Role, UploadNotes
+from shoal._support.upload_notes import Role
 from shoal.fleet.checkpoint import bucket_files, earlier_files
 from shoal.fleet.checkpoint.earlier_files import follow_role
 from shoal.fleet.checkpoint.log_ends import describe_lost_rows
-from shoal.integrations.shared.output_directory import OutputDirectories
-from shoal.launcher.storage.bucket import pacing
+from shoal.launcher.storage.bucket import pacing, staying_files
 from shoal.launcher.storage.bucket.results import find_results
 from shoal.launcher.storage.bucket.storage import BucketStorage
+from shoal.launcher.worker.setup_files import SetupGuard
 from tests.launcher.bucket.test_mirror import create_uploader, record_calls, write_files
+from tests.launcher.supervised import until
 
 
 class Machine:
@@ -44,13 +43,13 @@ class Machine:
         self._monkeypatch.setenv("SHOAL_BUCKET_URL", self.url)
 
     @contextlib.contextmanager
-    def worker(self, name="w0", *, is_restart_mode=False):
+    def worker(self, name="w0", *, outputs=("out",), **ending):
         self.enter()
         saved = saved_files.watch_saves(self.url, self.run_dir, name)
-        saved.add_outputs([Path("out")])
+        saved.add_outputs(map(Path, outputs))
         try:
             yield saved
-            saved.close(is_restart_mode=is_restart_mode)
+            assert saved.close(**ending)
         finally:
             file_events.remove_observer(saved.before_change)
             saved_files._current = None
@@ -81,106 +80,285 @@ def train(saved, *, is_primary=True):
     saved.end_setup()
 
 
-def test_results_are_uploaded_but_no_input_or_cache(machine, read, tmp_path):
+def write_unseen(*names):
+    """Write as another program, or as native code."""
+    script = "".join(f"mkdir -p $(dirname {name}); echo 8 >> {name}\n" for name in names)
+    subprocess.run(["sh", "-e"], input=script.encode(), check=True)
+
+
+def list_staying(machine):
+    """Every file counts as new."""
+    found = staying_files.list_staying(Bucket(machine.url), machine.run_dir, 0)
+    return sorted(os.path.relpath(path) for path in found)
+
+
+# How the worker learns of its outputs: from a trainer, or not at all, as in a port and in restart mode.
+@pytest.fixture(params=[("out",), ()], ids=["trainer", "plain"])
+def outputs(request):
+    return request.param
+
+
+def test_what_the_script_writes_under_its_working_directory_is_uploaded(machine, read, outputs):
     first = machine("first")
-    write_files(first.directory, {"out/input": b"old", "data.bin": b"\0" * 8})
-    with first.worker() as saved:
-        write_files(Path(), {"data/download": b"1", "out/arguments": b"2"})
+    write_files(first.directory, {"out/old": b"old", "data.bin": b"\0" * 8, "map.bin": b"\0" * 8})
+    with first.worker(outputs=outputs) as saved:
+        write_files(Path(), {"vocabulary": b"1", "out/arguments": b"2"})
         train(saved)
         np.memmap("data.bin")  # It opens the file for an update.
-        write_files(Path(), {"out/.hydra/config": b"3", "scores.txt": b"4", "out/old": b"5"})
-        write_files(Path(), dict.fromkeys([".cache/x", "data/cache-1f.arrow", "out/a.lock"], b"6"))
-        write_files(tmp_path, {"temporary": b"7"})
+        np.memmap("map.bin")[0] = 1
+        os.utime("map.bin", (1, 1))
+        write_files(Path(), {"scores.txt": b"4", "out/removed": b"5"})
+        write_files(Path(), dict.fromkeys(["data/cache-1f.arrow", "out/a.lock"], b"6"))
         torch.save({}, "draft")
         first.flush()
         os.rename("draft", "final.pt")
-        shutil.rmtree("out/.hydra")
-        os.remove("out/old")
-        subprocess.run(["sh"], input=b"sleep 0.02; echo 8 > out/native", check=True)
-    assert sorted(read()) == ["final.pt", "out/arguments", "out/native", "scores.txt"]
+        os.remove("out/removed")
+        write_unseen("out/foreign", "out/old", "foreign")
+    assert sorted(read()) == ["final.pt", "map.bin", "out/arguments", "scores.txt", "vocabulary"]
+    assert list_staying(first) == ["data.bin", "foreign", "out/foreign", "out/old"]
 
 
-def test_files_that_are_not_uploaded_are_named(machine, read, monkeypatch, memory_url):
-    monkeypatch.setattr(saved_files, "MAX_OTHER_FILES", 1)
-    first, lines = machine("first"), []
+def test_all_files_of_a_directory_that_the_run_has_made_are_uploaded(machine, read, outputs):
+    first = machine("first")
+    with first.worker(outputs=outputs) as saved:
+        os.makedirs("out")
+        os.makedirs("experiments/mine")
+        train(saved)
+        write_unseen("out/native", "out/zarr/0", "experiments/mine/a", "experiments/another/a")
+        os.utime("out/native", (1, 1))
+        subprocess.run(["cp", "out/native", "copy"], check=True)
+    assert sorted(read()) == ["copy", "experiments/mine/a", "out/native", "out/zarr/0"]
+    assert list_staying(first) == ["experiments/another/a"]
+
+
+def test_a_replacement_knows_which_directories_the_run_has_made(machine, read):
+    first = machine("first")
+    with first.worker() as saved:
+        os.mkdir("out")
+        train(saved)
+    with first.worker("w1") as saved:
+        train(saved)
+        write_unseen("out/native")
+    assert list(read()) == ["out/native"]
+
+
+@pytest.mark.parametrize("is_in_setup", [True, False])
+def test_hidden_files_stay_and_are_named(machine, read, monkeypatch, outputs, is_in_setup):
+    first = machine("first")
+    monkeypatch.setenv("HOME", str(first.directory))
+    write_files(first.directory, {".bash_history": b"secret"})
+    hidden = [".aws/sso/token", ".env", "out/.env", "out/.hydra/.env", "run/out/.env"]
+    shown = ["out/.hydra/config.yaml", "out/dcp/.metadata"]
+    with first.worker(outputs=outputs) as saved:
+        if not is_in_setup:
+            train(saved)
+        write_files(Path(), dict.fromkeys(hidden, b"secret") | dict.fromkeys(shown, b"1"))
+        with open(".bash_history", "a") as history:
+            history.write("ls")
+        write_unseen("out/.netrc")
+        train(saved)
+    assert (read(), read("out")) == (dict.fromkeys(shown, b"1"), {})
+    hidden[0] = ".aws"
+    assert list_staying(first) == sorted([*hidden, ".bash_history", "out/.netrc"])
+
+
+def test_an_output_directory_may_be_in_a_hidden_one(machine, read):
+    with machine("first").worker(outputs=[".work/out"]) as saved:
+        train(saved)
+        write_files(Path(), dict.fromkeys([".work/out/a", ".work/out/.env", ".work/b"], b"1"))
+    assert list(read()) == ["_.work/out/a"]
+
+
+def test_the_target_of_a_link_is_uploaded_only_if_it_is_a_result(machine, read, tmp_path, outputs):
+    first = machine("first")
+    write_files(tmp_path, {"private/key": b"secret", "first/old": b"secret"})
+    with first.worker(outputs=outputs) as saved:
+        train(saved)
+        write_files(Path(), {"out/epoch.ckpt": b"1", "out/swapped": b"2", "run/control.json": b"3"})
+        os.symlink("epoch.ckpt", "out/last.ckpt")
+        for link in ("out/link", "run/link", "out/draft"):
+            os.symlink(tmp_path / "private/key", link)
+        os.replace("out/draft", "out/swapped")
+        os.symlink("../old", "out/old")
+        os.symlink("control.json", "run/token")
+        os.symlink(tmp_path / "private", "out/folder")
+        Path("out/folder/written").write_text("secret")
+    assert read() == {"out/epoch.ckpt": b"1", "out/last.ckpt": b"1"}
+    assert Bucket(first.url).list().keys().isdisjoint(["link", "token"])
+    links = ["out/folder", "out/link", "out/old", "out/swapped", "run/link", "run/token"]
+    assert list_staying(first) == ["../private/written", "old", *links]
+
+
+def test_a_repeated_set_ups_version_is_uploaded_only_if_its_file_is(machine, read, tmp_path):
+    first = machine("first")
+    paths = [tmp_path / "key.json", Path("arguments"), Path("run/note")]
+    with first.worker() as saved:
+        for path in paths:
+            path.write_text("first")
+        train(saved)
+    with first.worker("w1") as saved:
+        guard = SetupGuard(first.run_dir, 0.0, "w1")
+        guard.begin()
+        for path in paths:
+            path.write_text(f"second {path.name}")
+        guard.end()
+        train(saved)
+    assert sorted(read("other_versions").values()) == [b"second arguments", b"second note"]
+    assert list_staying(first) == ["../key.json", f"run/other_versions/w1{tmp_path}/key.json"]
+
+
+def test_an_older_directory_is_no_result_under_a_new_name(machine, read):
+    first = machine("first")
+    write_files(first.directory, {"earlier/model.pt": b"old"})
     with first.worker() as saved:
         train(saved)
-        write_files(Path(), dict.fromkeys(["a", "b", "out/c"], b"1"))
-    assert sorted(read()) == ["a", "out/c"]
-    BucketStorage(Bucket(memory_url), first.run_dir, 0, lines.append).close()
-    assert lines == ["Warning: Only this machine has the script's b."]
+        write_files(Path(), {"earlier/note": b"1", ".draft/model.pt": b"2"})
+        os.rename("earlier", "backup")
+        os.rename(".draft", "final")
+    assert read() == {"backup/note": b"1", "final/model.pt": b"2"}
 
 
-def test_a_loggers_directory_is_output_and_other_set_up_files_are_named(machine, read, memory_url):
-    first, lines = machine("first"), []
-    with first.worker() as saved:
-        write_files(Path(), dict.fromkeys(["models/index.pkl", "data/rows", "vocabulary"], b"1"))
-        saved.add_outputs([Path("models"), Path()], is_shared=True)
-        train(saved)
-        subprocess.run(["sh"], input=b"sleep 0.02; echo 8 > models/another-runs", check=True)
-    assert sorted(read()) == ["models/index.pkl"]
-    BucketStorage(Bucket(memory_url), first.run_dir, 0, lines.append).close()
-    assert lines == [
-        "Written before training, so taken for inputs and not uploaded: vocabulary, data/rows."
-    ]
-
-
-@pytest.mark.parametrize("is_directory_older", [False, True])
-def test_a_directory_that_the_set_up_makes_and_enters_gives_its_small_files(
-    machine, read, monkeypatch, is_directory_older
+def test_weights_count_anywhere_and_so_do_the_files_beside_them(
+    machine, read, tmp_path, monkeypatch
 ):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
+    write_files(tmp_path, {"volume/old": b"old", "home/old": b"old"})
     first = machine("first")
-    if is_directory_older:
-        (first.directory / "work").mkdir()
-    with first.worker() as saved:
-        created = CreatedFiles(first.run_dir, "w0", ["train.py"])
-        monkeypatch.setattr(created_files, "_current", created)
-        file_events.add_observer(created.before_change)
-        try:
-            os.makedirs("work", exist_ok=True)
-        finally:
-            file_events.remove_observer(created.before_change)
-        os.chdir("work")
-        write_files(Path(), dict.fromkeys(["config.yaml", ".hydra/overrides", "data/rows"], b"1"))
-        write_files(Path(), {"download.zip": bytes(2**22 + 1)})
-        OutputDirectories(["../saves"])
+    results = ["home/net.pt", "odd/best", "volume/config.json", "volume/model.safetensors"]
+    with first.worker(outputs=()) as saved:
         train(saved)
-    uploaded = ["work/_.hydra/overrides", "work/config.yaml"]
-    assert sorted(read()) == ([] if is_directory_older else uploaded)
+        others = ["hf/hub/model.pt", "home/.hidden/model.pt", "home/token", "odd/notes"]
+        write_files(tmp_path, dict.fromkeys([*others, *results], b"1"))
+        bucket_files.keep(tmp_path / "odd/best")
+    assert sorted(read(f"external-files{tmp_path}")) == results
+    others[0] = "hf/hub"
+    assert list_staying(first) == [f"../{name}" for name in [*others, "volume/old"]]
 
 
-def list_unsaved(machine):
-    return [path.name for path in UploadNotes(machine.run_dir).take_unsaved()]
-
-
-def test_a_model_that_is_left_in_the_temporary_directory_is_named(machine, tmp_path):
+def test_weights_that_the_set_up_downloads_are_no_result(machine, read, tmp_path):
     first = machine("first")
     with first.worker() as saved:
+        write_files(Path(), dict.fromkeys(["base/model.safetensors", "out/initial.pt"], b"1"))
+        write_files(tmp_path, {"models/model.pt": b"1"})
+        write_unseen("base/other.safetensors")
         train(saved)
-        write_files(tmp_path, dict.fromkeys(["final.pt", "last.pt", "best.pt", "rows.pt"], b"1"))
-        bucket_files.keep(tmp_path / "best.pt")
-    (tmp_path / "last.pt").unlink()
-    assert list_unsaved(first) == ["final.pt"]
+    with first.worker("w1") as saved:
+        train(saved, is_primary=False)
+    assert list(read()) == ["out/initial.pt"]
+    assert list_staying(first)[:2] == ["../models/model.pt", "base/model.safetensors"]
 
 
-def test_the_second_file_with_one_key_is_named(machine, read, tmp_path):
+def test_a_loggers_directory_gives_only_the_runs_own_files(machine, read, tmp_path):
+    (tmp_path / "board").mkdir()
+    with machine("first").worker() as saved:
+        write_files(tmp_path, {"board/index": b"1"})
+        saved.add_outputs([tmp_path / "board"], is_shared=True)
+        train(saved)
+        write_unseen(tmp_path / "board/another-runs")
+    assert list(read(f"external-files{tmp_path}")) == ["board/index"]
+
+
+def test_a_directory_that_the_set_up_enters_is_a_working_directory(machine, read, tmp_path):
+    with machine("first").worker(outputs=()) as saved:
+        os.mkdir(tmp_path / "work")
+        os.chdir(tmp_path / "work")
+        write_files(Path(), {".hydra/overrides": b"1", "large": bytes(2**22 + 1)})
+        train(saved)
+    assert sorted(read(f"external-files{tmp_path}")) == ["work/.hydra/overrides", "work/large"]
+
+
+def test_the_launcher_names_what_is_new_and_stays(machine, monkeypatch):
+    monkeypatch.setattr("shoal.launcher.storage.bucket.storage._NAMED_FILES", 2)
+    first, lines = machine("first"), []
+    write_files(first.directory, {"old": b"1", "data/old": b"1"})
+    since_ns = (first.directory / "data/old").stat().st_ctime_ns + 1
+    tick = first.run_dir / ".tick"
+    until(lambda: tick.touch() or tick.stat().st_ctime_ns >= since_ns, "the file clock's next tick")
+    with first.worker() as saved:
+        train(saved)
+        write_files(Path(), dict.fromkeys([".env", ".saves/model.pt", "result"], b"1"))
+        write_unseen("data/new")
+    storage = BucketStorage(Bucket(first.url), first.run_dir, 0, lines.append)
+    storage._uploader, storage._started_ns = first.uploader, since_ns
+    storage.close()
+    listing = first.run_dir / ".not-uploaded.txt"
+    assert lines == [
+        "These new files are not uploaded, and stay on this machine: .env, .saves and 1 more. "
+        f"{listing} lists all."
+    ]
+    assert listing.read_text().split() == [".env", ".saves", "data/new"]
+
+
+def test_the_second_file_with_one_key_is_uploaded_too(machine, read, tmp_path):
     first, outside = machine("first"), tmp_path / "results"
     inside = first.directory / outside.relative_to("/")
-    with first.worker() as saved:
-        saved.add_outputs([outside])
+    with first.worker(outputs=[outside]) as saved:
         train(saved)
         write_files(inside, {"a": b"inside", "b": b"inside"})
         write_files(outside, {"a": b"outside", "b": b"outside"})
         (outside / "b").unlink()
-    assert (list(read().values()), list_unsaved(first)) == ([b"inside"] * 2, ["a"])
+    assert list(read().values()) == [b"inside"] * 2
+    assert list(read("other_versions").values()) == [b"outside"]
 
 
-def test_an_attempt_without_a_step_uploads_its_model_and_names_the_rest(machine, read, monkeypatch):
-    monkeypatch.setenv("SHOAL_RUN_FILES", "{}")
+def test_a_result_that_cannot_be_handed_to_the_launcher_is_a_failure(machine, read, caplog):
     first = machine("first")
-    with first.worker(is_restart_mode=True):
-        write_files(Path(), {"model.pt": b"1", "training.pt": b"2"})
-    assert (read(), list_unsaved(first)) == ({"model.pt": b"1"}, ["training.pt"])
+    with first.worker() as saved:
+        train(saved)
+        (first.run_dir / "external-files").touch()  # No link can be made, as on a full disk.
+        Path("final.pt").write_text("1")
+        assert not saved.close() and "Cannot note the script's results" in caplog.text
+        (first.run_dir / "external-files").unlink()
+    assert read() == {"final.pt": b"1"}
+
+
+def test_an_attempt_without_a_step_uploads_its_results(machine, read, monkeypatch, tmp_path):
+    monkeypatch.setenv("SHOAL_RUN_FILES", "{}")
+    for name in ("first", "second"):
+        with machine(name).worker(is_restart_mode=True, outputs=()):
+            write_files(Path(), {"model.pt": name.encode(), "scores": name[0].encode()})
+    assert read() == {"model.pt": b"second", "scores": b"s"}
+
+
+def test_a_set_up_that_fails_uploads_nothing(machine, read):
+    with machine("first").worker(has_failed=True):
+        write_files(Path(), {"base/model.pt": b"1", "data/rows": b"1"})
+    assert read() == {}
+
+
+def test_a_data_set_neither_holds_back_newer_files_nor_is_fetched_again(machine, read, monkeypatch):
+    monkeypatch.setattr(earlier_files, "TAKEOVER_FILES", 1)
+    uploads, downloads = (record_calls(monkeypatch, name) for name in ("upload", "download"))
+    for name in ("w0", "x1"):
+        with machine(name).worker(name) as saved:
+            write_files(Path(), dict.fromkeys(["data/a", "data/b"], b"1"))
+            for path in Path("data").iterdir():
+                os.utime(path, (1, 1))
+            train(saved)
+            os.makedirs("out", exist_ok=True)
+            with open("out/log", "a") as log:
+                log.write(name)
+            earlier_files.download_remaining_files(saved)
+    keys = [f"external-files/{name}" for name in ("out/log", "data/a", "data/b", "out/log")]
+    assert (uploads, downloads, read()["out/log"]) == (keys, keys[:1], b"w0x1")
+
+
+def test_a_new_primary_keeps_the_file_that_is_in_the_way(machine, read, caplog):
+    with machine("first").worker() as saved:
+        train(saved)
+        write_files(Path(), {"best.json": b"the run's", "log": b"1\n2\n"})
+    labels = {"path": ".aws/credentials", "modified_ns": str(2 * 10**18)}
+    Bucket(saved.url).upload("external-files/_.aws/credentials", b"from release 0.8", labels)
+    second = machine("second")
+    write_files(second.directory, {"best.json": b"the user's", "log": b"1\n"})
+    os.utime(second.directory / "best.json", (1, 1))
+    with second.worker("x1") as saved:
+        train(saved)
+    assert (Path("best.json").read_text(), Path("log").read_text()) == ("the run's", "1\n2\n")
+    (kept,) = Path("_shoal-other-versions").glob("*/*")
+    assert kept.read_text() == "the user's" and str(kept) in caplog.text
+    assert read("other_versions") == {} and not Path(".aws").exists()
 
 
 def test_a_worker_without_a_role_counts_as_a_writer_until_its_text_is_uploaded(machine, read):
@@ -200,7 +378,6 @@ def test_a_log_that_the_set_up_leaves_open_is_uploaded_during_training(machine, 
     first = machine("first")
     (first.directory / "train.log").touch()
     with first.worker() as saved, open("train.log", mode, buffering=1) as log:
-        Path("labels.txt").write_text("an input")
         train(saved)
         log.write("step 1\n")
         first.flush()

@@ -1,9 +1,11 @@
 """A Hugging Face Trainer's own files, on machines that share no disk."""
 
+import contextlib
 import json
 import os
 import shutil
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.training_args import OptimizerNames
 
 import shoal
+from shoal._support import file_events, saved_files
 from shoal._support.bucket import Bucket
 from shoal.errors import UsageError
 from shoal.integrations.shared import file_transfer
@@ -33,15 +36,24 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*pin_memory"
 def new_machine(memory_url, tmp_path, monkeypatch):
     """Move this process to an empty disk, as a worker of a run in a bucket."""
 
+    watching = contextlib.ExitStack()
+
     def move(name):
+        watching.close()
         shutil.rmtree(tmp_path)
         (run_dir := tmp_path / name / "run").mkdir(parents=True)
         monkeypatch.chdir(run_dir.parent)
         monkeypatch.setenv("SHOAL_RUN_DIR", str(run_dir))
         monkeypatch.setenv("SHOAL_BUCKET_URL", memory_url)
+        if name != "all":  # There, threads stand for the workers of several machines.
+            saved = saved_files.watch_saves(memory_url, run_dir, "x1")
+            watching.callback(setattr, saved_files, "_current", None)
+            watching.callback(file_events.remove_observer, saved.before_change)
+            saved.end_setup()
         return run_dir
 
-    return move
+    with watching:
+        yield move
 
 
 @pytest.fixture(scope="module")
@@ -166,22 +178,17 @@ def test_a_new_machine_finishes_with_the_best_model(
 
 def test_a_saved_model_is_uploaded_and_its_neighbors_are_not(new_machine, memory_url):
     run_dir = new_machine("first")
-    Path("data").touch()
+    final = run_dir.parents[1] / "final"
+    subprocess.run(["sh"], input=f"mkdir {final}; touch {final}/data".encode(), check=True)
     model = torch.nn.Linear(1, 1)
     with shoal.init(model, torch.optim.SGD(model.parameters())) as fleet:
-        fleet.save("best.safetensors")
+        fleet.save("../best")
         fleet.save(".cache/best.safetensors")
-    build(".", 1).save_model()  # not shoal's
+    elastic(build("out", 1)).save_model(final)
     bucket = Bucket(memory_url)
-    uploader = create_uploader(bucket, run_dir)
-    assert uploader.flush(0) == ""
-    expected = ["external-files/_.cache/best.safetensors", "external-files/best.safetensors"]
-    assert sorted(bucket.list("external-files")) == expected
-    os.remove("best.safetensors")
-    elastic(build(".", 1)).save_model()
-    assert uploader.flush(0) == ""
+    assert create_uploader(bucket, run_dir).flush(0) == ""
     names = sorted(Path(key).name for key in bucket.list("external-files"))
-    assert names == ["best.safetensors", "model.safetensors", "training_args.bin"]
+    assert names == ["best", "model.safetensors", "training_args.bin"]
 
 
 @pytest.mark.release_check

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 from shoal._support import upload_notes
@@ -33,11 +33,9 @@ def name_key(path: Path) -> str:
 
 
 def keep(path: Path) -> None:
-    """Have the launcher upload a file, or the files that a directory has now."""
-    if not worker_env.bucket_url:
-        return
-    for file in filter(Path.is_file, [path, *path.rglob("*")]):
-        upload_notes.link_file(file, worker_env.require_run_dir() / name_key(file))
+    """Have the launcher upload a saved file, or what the script writes in a directory."""
+    if (saved := find_saved_files()) is not None:
+        saved.keep(path)
 
 
 def note_copy(path: Path, draft: Path) -> None:
@@ -75,22 +73,3 @@ def delete_later(keys: Iterable[str]) -> None:
     notes = UploadNotes(worker_env.require_run_dir())
     for key in keys:
         notes.note_obsolete(key)
-
-
-@contextlib.contextmanager
-def keeping_changes(directory: Path) -> Iterator[None]:
-    """Keep the files that the block writes, and not the others that ``directory`` may have."""
-
-    def list_versions() -> set[tuple[Path, int]]:
-        found = set()
-        if worker_env.bucket_url:
-            for file in directory.rglob("*"):
-                with contextlib.suppress(OSError):
-                    found.add((file, file.stat().st_mtime_ns))
-        return found
-
-    before = list_versions()
-    yield
-    for file, _ in list_versions() - before:
-        if not file.is_dir():
-            keep(file)

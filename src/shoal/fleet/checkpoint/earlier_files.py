@@ -12,8 +12,10 @@ import filecmp
 import logging
 import os
 import shutil
+import tempfile
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -28,7 +30,7 @@ from shoal._support.bucket_keys import (
     is_script_output,
 )
 from shoal._support.bucket_requests import WorkerBucket
-from shoal._support.file_versions import continue_log, find_writers, flush_files, is_log
+from shoal._support.file_versions import continue_log, find_writers, flush_files, is_log, shorten
 from shoal._support.fs import atomic_path
 from shoal._support.parallel import map_in_threads
 from shoal._support.progress import note_progress
@@ -46,6 +48,8 @@ SILENT_SECONDS = 5.0
 _HANDOVER_SECONDS = 30.0
 _POLL_SECONDS = 0.2
 _STREAMS = 16
+_BLOCK_BYTES = 1 << 20
+_SET_ASIDE = "_shoal-other-versions"
 
 
 def follow_role(saved: SavedFiles, *, is_primary: bool) -> bool:
@@ -125,7 +129,7 @@ def download_earlier_files(saved: SavedFiles, bucket: WorkerBucket, *, is_limite
     if saved.has_trainer:
         for key in filter(is_framework_checkpoint, list(new)):
             saved.notes.note_seen(key, new.pop(key))
-    keys = _choose_smallest(new) if is_limited else list(new)
+    keys = _choose_smallest(new, saved.start_dir) if is_limited else list(new)
     saved.left_out = new.keys() - keys
     map_in_threads(lambda key: _continue_file(saved, bucket, key), keys, _STREAMS)
     for path in list(saved.from_setup):
@@ -133,11 +137,17 @@ def download_earlier_files(saved: SavedFiles, bucket: WorkerBucket, *, is_limite
             saved.claim_setup_file(path)
 
 
-def _choose_smallest(objects: Mapping[str, StoredObject]) -> list[str]:
+def _choose_smallest(objects: Mapping[str, StoredObject], start_dir: Path) -> list[str]:
+    """A file that is here with the same size comes last. It may be one of a data set."""
+
+    def rank(key: str) -> tuple[bool, int]:
+        stamp = read_stamp(start_dir / key.removeprefix(f"{EXTERNAL_FILES}/"))
+        return stamp is not None and stamp[0] == objects[key].size_bytes, objects[key].size_bytes
+
     chosen, total_bytes = [], 0
-    for key in sorted(objects, key=lambda key: objects[key].size_bytes)[:TAKEOVER_FILES]:
-        total_bytes += objects[key].size_bytes
-        if total_bytes <= TAKEOVER_BYTES:
+    for key in sorted(objects, key=rank)[:TAKEOVER_FILES]:
+        if total_bytes + objects[key].size_bytes <= TAKEOVER_BYTES:
+            total_bytes += objects[key].size_bytes
             chosen.append(key)
     return chosen
 
@@ -155,7 +165,13 @@ def _continue_file(saved: SavedFiles, bucket: WorkerBucket, key: str) -> None:
     else:
         return  # An earlier release has stored it without its place.
     stamp, written = read_stamp(path), (stored.size_bytes, _read_time_ns(stored, labels))
-    if is_own and stamp is not None:
+    if (is_own and stamp is not None) or saved.is_hidden(path):  # Release 0.8 stored hidden files.
+        return
+    if labels.get("origin") == "setup" and stamp is not None and stamp[0] == written[0]:
+        if saved.has_written(path):
+            saved.notes.note_seen(key, stored)
+            saved.notes.note_stored(key, path)
+            saved.adopt(path)
         return
     is_current = stamp is not None and stamp[1] >= written[1] and path not in saved.from_setup
     if stamp is not None and is_current and not (is_log(path) and stamp[0] < written[0]):
@@ -170,7 +186,9 @@ def _continue_file(saved: SavedFiles, bucket: WorkerBucket, key: str) -> None:
             if descriptors and not is_log(draft):
                 raise FileNotFoundError  # An open archive or array cannot be continued.
             is_other = stamp and stamp[0] and stamp[1] > written[1]
-            if is_other and not filecmp.cmp(path, draft, shallow=False):
+            if not saved.has_written(path):
+                _set_aside(path, draft)
+            elif is_other and not filecmp.cmp(path, draft, shallow=False):
                 aside = saved.notes.run_dir / OTHER_VERSIONS / saved.name / key
                 aside.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(path, aside)
@@ -178,6 +196,20 @@ def _continue_file(saved: SavedFiles, bucket: WorkerBucket, key: str) -> None:
             saved.notes.note_stored(key, draft)
         saved.adopt(path)
         continue_log(path, descriptors)
+
+
+def _set_aside(path: Path, draft: Path) -> None:
+    """Keep a file that the run has not written on this machine, unless ``draft`` begins with it."""
+    if not path.is_file():
+        return
+    with path.open("rb") as old, draft.open("rb") as new:
+        blocks = iter(partial(old.read, _BLOCK_BYTES), b"")
+        if all(block == new.read(len(block)) for block in blocks):
+            return
+    (path.parent / _SET_ASIDE).mkdir(exist_ok=True)
+    kept = Path(tempfile.mkdtemp(dir=path.parent / _SET_ASIDE), path.name)
+    os.rename(path, kept)
+    _log.warning("Moved the older %s to %s, to fetch the run's.", shorten(path), shorten(kept))
 
 
 def _read_time_ns(stored: StoredObject, labels: Mapping[str, str]) -> int:
@@ -203,6 +235,8 @@ def download_if_newer(bucket: WorkerBucket, key: str, path: Path) -> None:
         notes = UploadNotes(worker_env.require_run_dir())
         with atomic_path(path, fsync=False) as draft:
             _download(bucket, key, draft, modified_ns)
+            if not os.path.lexists(notes.run_dir / key):  # No worker here has written it.
+                _set_aside(path, draft)
             notes.note_seen(key, found[0])
             notes.note_stored(key, draft)
 

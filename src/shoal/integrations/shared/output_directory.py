@@ -46,12 +46,9 @@ class OutputDirectories:
         self._created = find_created_files()
         self._working_dir = Path.cwd()
         directories = _list_local(directories)
-        saved = find_saved_files()
         if self._created is not None:
-            if saved is not None and self._created.has_just_created(self._working_dir):
-                saved.add_entered_directory(self._working_dir)
             self._created.begin_training(directories)
-        if saved is not None:
+        if (saved := find_saved_files()) is not None:
             saved.has_trainer = True
         self.add(directories)
 

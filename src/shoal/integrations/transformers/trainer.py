@@ -35,7 +35,6 @@ from shoal._support import private_names
 from shoal._support.patches import Patch
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
-from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.hugging_face.collectives import FleetAccelerator, redirect_functions
@@ -797,8 +796,6 @@ class ShoalTrainer(Trainer):
                     self._start_time,
                     learning_rate=lr,
                 )
-                if self.args.should_save:  # Subclasses and callbacks add their own files.
-                    bucket_files.keep(self._locate_checkpoint())
         if not self.control.should_training_stop:
             refuse({"should_epoch_stop": (control.should_epoch_stop, "Set should_training_stop.")})
         elif not (
@@ -913,7 +910,6 @@ class ShoalTrainer(Trainer):
                 patching(self, control=control),
             ):
                 save()
-            bucket_files.keep(path)
             protected = [str(path), self.state.best_model_checkpoint]
             limit_bucket(self._output_dir, self.args.save_total_limit, protected, step)
 
@@ -977,11 +973,7 @@ class ShoalTrainer(Trainer):
         write_unsharded(None if self.fleet is None else self._run.workers, [self.model], [], save)
 
     def _save_whole_model(self, output_dir: str | None, _internal_call: bool) -> None:
-        is_kept = self.args.should_save and not _internal_call
-        directory = Path(output_dir or self._output_dir)
         with ExitStack() as stack:
-            if is_kept:
-                stack.enter_context(bucket_files.keeping_changes(directory))
             if self.fleet is not None and self._run.mode.is_held:  # for training_args.bin
                 ranks = self._run.counter.planned_workers
                 stack.enter_context(patching(self.args.distributed_state, num_processes=ranks))

@@ -23,7 +23,7 @@ from shoal._support.created_files import record_created_files
 from shoal._support.heap import list_instances
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
-from shoal._support.processes import die_with_parent
+from shoal._support.processes import die_with_parent, set_exit_code
 from shoal._support.saved_files import SavedFiles, watch_saves
 from shoal._support.setup_end import end_setup, on_setup_end
 from shoal._support.stand_ins import on_stand_ins
@@ -419,7 +419,10 @@ def main(script: str, arguments: list[str]) -> int:
         end_setup()  # if the script has not trained
         skip_final_collections()
         if saved is not None:
-            saved.close(is_restart_mode=_link.is_restart_mode)
+            has_failed = hasattr(sys, "last_value")
+            is_complete = saved.close(is_restart_mode=_link.is_restart_mode, has_failed=has_failed)
+            if not (is_complete or has_failed):
+                set_exit_code(RESUMABLE)
     return 0
 
 

@@ -26,7 +26,8 @@ import re
 import shutil
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -54,7 +55,7 @@ from shoal._support.history import read_generation
 from shoal._support.journal import has_writer
 from shoal._support.parallel import map_in_threads
 from shoal._support.run_objects import RunObjects
-from shoal._support.upload_notes import Role, UploadNotes, read_stamp
+from shoal._support.upload_notes import Role, UploadNotes, leads_to_result, read_stamp
 from shoal.errors import UsageError
 from shoal.launcher.rundir import MANIFEST, UPLOADS_FILE, is_complete
 from shoal.launcher.storage.bucket.pacing import UploadPacing
@@ -72,6 +73,7 @@ SMALL_BYTES = 8 << 20
 """Files up to this size, and logs, do not wait for the upload of a larger one."""
 RENEWAL_SECONDS = 1.5
 """How often a primary's object under ``writers/`` is renewed."""
+_PASS_SECONDS = 10.0
 _THINNED_PART = re.compile(rf"({APPENDED.pattern})\.(\d+)-(\d+)")
 # Such files say that a checkpoint's others are complete, so they are copied last.
 _INDEX_SUFFIXES = (".json", ".metadata")
@@ -248,7 +250,7 @@ class _UploadTask:
     """One kind of upload, which a thread repeats every ``seconds``. ``error`` is that of its last pass."""
 
     def __init__(
-        self, upload: Callable[[], None], seconds: float, due: float = 0.0, error: str = ""
+        self, upload: Callable[[], object], seconds: float, due: float = 0.0, error: str = ""
     ) -> None:
         self.upload = upload
         self.seconds = seconds
@@ -308,7 +310,7 @@ class RunUploader:
         self._tasks = {
             "checkpoints": _UploadTask(self._upload_checkpoints, 0.0),
             "records": _UploadTask(self.upload_records, FILES_SECONDS),
-            "small": _UploadTask(self._upload_small_files, 0.0),
+            "small": _UploadTask(partial(self._upload_due, only_small=True), 0.0),
             "files": _UploadTask(self._upload_other_files, 0.0),
             "writers": _UploadTask(self._publish_roles, 0.0),
         }
@@ -441,7 +443,9 @@ class RunUploader:
     def _list_due(self, now: float, *, only_small: bool) -> list[str]:
         """Return the changed files, other than journals, that are uploaded now."""
         self._notes.refresh()
-        due, unsent = [], set[str]()
+        due: list[str] = []
+        unsent: set[str] = set()
+        changed_ns: dict[str, int] = {}  # of each directory's newest file
         names = [name for name in self._list_names() if not is_record(name) and name != SUMMARY]
         for name in self._pacing.list_waiting().keys() - names:
             self._pacing.forget(name)
@@ -451,39 +455,55 @@ class RunUploader:
                 stamp = read_stamp(path)
                 if stamp is not None and stamp == self._notes.stamps.get(name):
                     self._sent[name] = stamp
-                if stamp is None or stamp == self._sent.get(name):
+                is_new = stamp is not None and stamp != self._sent.get(name)
+                if stamp is None or not (is_new and leads_to_result(path, self.directory)):
                     self._pacing.forget(name)
                     continue
+                folder = os.path.dirname(name)
+                changed_ns[folder] = max(stamp[1], changed_ns.get(folder, 0))
                 is_a_log = not os.access(path, os.R_OK) or is_log(path)
                 is_due = self._pacing.is_due(name, stamp, now, is_log=is_a_log)
                 is_in_turn = not only_small or is_a_log or stamp[0] <= SMALL_BYTES
                 if (is_due or self._is_flushing) and is_in_turn:
                     due.append(name)
                 elif not is_a_log:
-                    unsent.add(os.path.dirname(name))
+                    unsent.add(folder)
 
         def is_early(name: str) -> bool:
             is_new_index = name.endswith(_INDEX_SUFFIXES) and name not in self._sent
             return is_new_index and os.path.dirname(name) in unsent
 
-        due = [name for name in due if not is_early(name)]
-        return sorted(due, key=lambda name: (name not in RESULTS, name.endswith(_INDEX_SUFFIXES)))
+        def rank(name: str) -> tuple[bool, int, bool]:
+            newest_ns = changed_ns[os.path.dirname(name)]
+            return name not in RESULTS, -newest_ns, name.endswith(_INDEX_SUFFIXES)
 
-    def _upload_small_files(self) -> None:
-        self._upload_files(self._list_due(time.monotonic(), only_small=True))
+        return sorted((name for name in due if not is_early(name)), key=rank)
+
+    def _upload_due(self, *, only_small: bool, may_stop: bool = True) -> bool:
+        """Return whether all were tried. A long pass stops, or a data set would hold back newer files."""
+        due = deque(self._list_due(time.monotonic(), only_small=only_small))
+        seconds = _PASS_SECONDS if may_stop and not self._is_flushing else math.inf
+        deadline = time.monotonic() + seconds
+
+        def take() -> Iterator[str]:
+            while due and time.monotonic() < deadline:
+                yield due.popleft()
+
+        self._upload_files(take())
+        return not due
 
     def _upload_other_files(self) -> None:
         summary = [SUMMARY] * (self.directory / SUMMARY).exists()
         now = time.monotonic()
         deleted = filter(self.is_wanted, self._list_deleted())
         self._gone_since = {name: self._gone_since.get(name, now) for name in deleted}
-        self._upload_files(self._list_due(now, only_small=False))
+        has_tried_all = self._upload_due(only_small=False)
         waiting_since = min(self._pacing.list_waiting().values(), default=math.inf)
         for name, since in self._gone_since.items():
             is_settled = since < now and since + POLL_SECONDS < waiting_since
             if (is_settled or self._is_flushing) and read_stamp(self.directory / name) is None:
                 self._delete(name)
-        if self._is_flushing or waiting_since == math.inf:
+        if self._is_flushing or (has_tried_all and waiting_since == math.inf):
             self._upload_files(summary)  # last, so it never announces results that are not there
 
     def _delete(self, name: str) -> None:
@@ -516,7 +536,7 @@ class RunUploader:
             now = time.monotonic()
             if sent is Role.PRIMARY and role is not Role.PRIMARY:
                 self._pacing.hurry(now)
-                self._upload_small_files()
+                self._upload_due(only_small=True)
             if role is not Role.PRIMARY:
                 has_failed = any(self._tasks[name].error for name in ("small", "files"))
                 was_primary = sent in (Role.PRIMARY, Role.FORMER)
@@ -525,7 +545,7 @@ class RunUploader:
                 is_busy = has_failed or bool(self._pacing.list_waiting())
                 if role is Role.ENDED and not is_busy:
                     self._pacing.hurry(now)  # Its text files may still be held back.
-                    self._upload_small_files()
+                    self._upload_due(only_small=True, may_stop=False)
                     self.bucket.delete(key)
                     self._notes.remove_role(worker)
                     continue

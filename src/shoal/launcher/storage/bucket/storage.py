@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import re
 import secrets
 import shutil
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
@@ -26,10 +28,9 @@ from shoal._support.bucket_keys import (
     is_reserved,
     is_script_file,
 )
-from shoal._support.file_versions import shorten
 from shoal._support.locks import try_lock
 from shoal._support.run_objects import RunObjects
-from shoal._support.upload_notes import UploadNotes
+from shoal._support.upload_notes import LAUNCH_FILE
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
@@ -37,6 +38,7 @@ from shoal.launcher.storage.bucket import admission, mirror
 from shoal.launcher.storage.bucket.copy import name_directory
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, BucketLease, check_holder
 from shoal.launcher.storage.bucket.results import find_results
+from shoal.launcher.storage.bucket.staying_files import list_staying
 from shoal.launcher.storage.directory import publish_address
 from shoal.launcher.storage.lease import (
     HeldLease,
@@ -48,9 +50,9 @@ from shoal.launcher.storage.lease import (
 )
 
 _MODEL = "model.safetensors"
-_NAMED_FILES = 5
+_NAMED_FILES = 10
 _JOURNAL_START = re.compile(rb'\{"(kind": ?"start", ?"time|thinned)":')
-_LAUNCH_FILE = ".launch"  # the launch whose files the local directory holds
+_STAYING_FILE = ".not-uploaded.txt"
 _UNSENT_FILE = ".unsent"  # exists if the last of them could not be uploaded
 
 
@@ -90,6 +92,7 @@ class BucketStorage(RunStorage):
         self.lease = BucketLease(bucket)
         self._own = RunObjects(bucket)
         self._admitting = contextlib.ExitStack()
+        self._started_ns = time.time_ns()
         self._launch = ""
         self._held: HeldLease | None = None
         self._uploader: mirror.RunUploader | None = None
@@ -243,21 +246,25 @@ class BucketStorage(RunStorage):
 
     def close(self) -> None:
         self._admitting.close()
-        notes = UploadNotes(self.directory)
-        if paths := notes.take_inputs():
-            # A vocabulary is usually nearer to the top than the files of a data set.
-            names = _name_files(sorted(paths, key=lambda path: len(shorten(path).parts)))
-            self.print_line(
-                f"Written before training, so taken for inputs and not uploaded: {names}."
-            )
-        if paths := notes.take_unsaved():
-            self.print_line(f"Warning: Only this machine has the script's {_name_files(paths)}.")
         if self._uploader is not None:
             self._uploader.close(wait=False)
+            with contextlib.suppress(OSError):
+                self._name_staying_files()
         rundir.remove_control(self.directory)
 
+    def _name_staying_files(self) -> None:
+        names = list(map(str, list_staying(self.bucket, self.directory, self._started_ns)))
+        if not names:
+            return
+        text = f"These new files are not uploaded, and stay on this machine: {_name_some(names)}."
+        if len(names) > _NAMED_FILES:
+            listing = self.directory / _STAYING_FILE
+            listing.write_bytes(b"".join(os.fsencode(name) + b"\n" for name in names))
+            text += f" {listing} lists all."
+        self.print_line(text)
+
     def _holds(self, launch: str) -> bool:
-        marker = self.directory / _LAUNCH_FILE
+        marker = self.directory / LAUNCH_FILE
         return marker.exists() and marker.read_text() == launch
 
     def _empty_directory(self) -> None:
@@ -265,7 +272,7 @@ class BucketStorage(RunStorage):
         if self._uploader is not None:
             self._uploader.close()
             self._uploader = None
-        is_foreign = any(directory.glob("*")) and not (directory / _LAUNCH_FILE).exists()
+        is_foreign = any(directory.glob("*")) and not (directory / LAUNCH_FILE).exists()
         if is_foreign or (directory / _UNSENT_FILE).exists():
             kept = directory.with_name(f"{directory.name}~{secrets.token_hex(4)}")
             directory.rename(kept)
@@ -275,7 +282,7 @@ class BucketStorage(RunStorage):
 
     def _upload_for(self, launch: str) -> mirror.RunUploader:
         """Mark the directory as a launch's, after its downloads, and upload while that has the lease."""
-        (self.directory / _LAUNCH_FILE).write_text(launch)
+        (self.directory / LAUNCH_FILE).write_text(launch)
         self._launch = launch
         self._uploader = self._uploader or mirror.RunUploader(
             self.bucket,
@@ -292,10 +299,6 @@ class BucketStorage(RunStorage):
         self.print_line(f"Uploads to {self.bucket.url} {state}")
         if self._held is not None:
             self._held.update(upload_error=error)
-
-
-def _name_files(paths: list[Path]) -> str:
-    return _name_some([str(shorten(path)) for path in paths])
 
 
 def _name_some(names: list[str]) -> str:

@@ -50,6 +50,8 @@ class VersionKeeper:
                 else:
                     key = _name_version(self._machine, key)
         labels = self._own.label | {"machine": self._machine, "modified": str(status.st_mtime_ns)}
+        if self._notes.setup_stamps.get(name) == (status.st_size, status.st_mtime_ns):
+            labels["origin"] = "setup"  # A new primary that has made it too need not download it.
         self._bucket.upload(key, file, labels | self._describe_place(name))
 
     def _set_aside(self, key: str, stored: StoredObject, author: str | None) -> None:
