@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from shoal._support.patches import Patch, Undo
@@ -61,7 +62,7 @@ class ShardedUsage:
         return run(*args, **kwargs)
 
     def _post_backward(self, number: int, group: Any, run: Callable[..., Any], *args: Any) -> None:
-        script_fills = group.reduce_scatter_unused_params
+        script_fills = getattr(group, "reduce_scatter_unused_params", None)
         pairs = pair_gathered(group)
         is_used = [script_fills or copy.grad is not None for _, copy in pairs]
         self.used.update(pair[0] for pair, flag in zip(pairs, is_used, strict=True) if flag)
@@ -74,6 +75,10 @@ class ShardedUsage:
         self._awaiting_backward.discard(number)
         if any(is_used) and not fills:
             self.checksum = zlib.crc32(bytes(is_used), self.checksum)
+        if fills and script_fills is None:  # torch 2.11 lacks that switch.
+            for _, copy in pairs:
+                if copy.requires_grad and copy.grad is None:
+                    copy.grad = torch.zeros_like(copy)
         group.reduce_scatter_unused_params = fills
         try:
             run(*args)
