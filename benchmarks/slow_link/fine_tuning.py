@@ -1,7 +1,7 @@
 """Fine-tune distilgpt2 through a kill and a join: ``python -m benchmarks.slow_link.fine_tuning``.
 
-It prints how much of dense DiLoCo's gain in validation loss SparseLoCo achieves. Both have their default
-outer settings and the same period. The model is downloaded from the Hugging Face Hub.
+It prints how much of dense DiLoCo's gain in validation loss SparseLoCo achieves. Both have their usual
+outer settings for long runs, and the same period. The model is downloaded from the Hugging Face Hub.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ from benchmarks.slow_link.text import read_corpus
 MODEL = "distilbert/distilgpt2"
 CONTEXT, LOCAL_BATCH, PERIOD, STEPS, VALIDATION_WINDOWS = 32, 2, 8, 64, 64
 RULES = {
-    "diloco": shoal.sync.DiLoCo(sync_every=PERIOD),
-    "sparse_loco": shoal.sync.SparseLoCo(sync_every=PERIOD, overlap=True),
+    "diloco": shoal.sync.DiLoCo(sync_every=PERIOD, outer_lr=0.7, outer_momentum=0.9),
+    "sparse_loco": shoal.sync.SparseLoCo(
+        sync_every=PERIOD, outer_lr=1.0, outer_momentum=0.5, overlap=True
+    ),
 }
 EVENTS = "[[event]]\nat_step = 20\nkill = 1\n[[event]]\nat_step = 21\njoin = 1\n"
 

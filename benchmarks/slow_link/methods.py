@@ -57,7 +57,7 @@ _on_text = partial(
 METHODS |= {
     "text_sparse_overlap": _on_text(
         "shoal",
-        sync.SparseLoCo(sync_every=16, outer_lr=1.4, decay=0.9, overlap=True),
+        sync.SparseLoCo(sync_every=16, outer_lr=1.4, outer_momentum=0.5, decay=0.9, overlap=True),
         lr=0.0035,
         evaluate_every=48,
     ),

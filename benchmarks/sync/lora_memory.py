@@ -32,7 +32,7 @@ def train(rule: str) -> None:
     torch.manual_seed(0)
     model, data = nn.Sequential(*(LoraLinear() for _ in range(LAYERS))), torch.randn(16, WIDTH)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad])
-    sync = shoal.sync.Leader(sync_every=2) if rule == "leader" else None
+    sync = shoal.sync.Leader(sync_every=2, pull=0.1) if rule == "leader" else None
     with shoal.init(model, optimizer, sync=sync, device="cpu") as fleet:
         for _ in fleet.epochs(2):
             for x in fleet.batches(data, local_batch=4):

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from math import isfinite
 from typing import Any
 
 from torch import Tensor
 
-from shoal.fleet.overrides.imposed_sync import impose_sync, read_rule_settings
+from shoal.fleet.overrides.imposed_sync import impose_sync
 from shoal.fleet.strategies.factory import RoundOptions
 from shoal.fleet.sync.rounds.choice import RuleChoice
-from shoal.sync import RULES, Leader, Signals, SyncRule
+from shoal.sync import Leader, Signals, SyncRule
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,13 +26,10 @@ class RandomLeader(Leader):
 
 
 def create_rule(option: str, *, updates: int, workers: int) -> SyncRule[Any]:
-    """Return the rule of ``--sync option``. ``random_leader`` is the control, and ``DiLoCo`` that class."""
-    for kind in RULES.values():
-        if option == kind.__name__:
-            return kind()
+    """Return the rule of ``--sync option``. ``random_leader`` is the control."""
     if option.startswith("random_"):
         rule = create_rule(option.removeprefix("random_"), updates=updates, workers=workers)
-        return RandomLeader(**vars(rule))
-    choice = RuleChoice(impose_sync(option, RoundOptions())[0], read_rule_settings(option))
+        return RandomLeader(**asdict(rule))
+    choice = RuleChoice(impose_sync(option, RoundOptions())[0])
     choice.plan(updates=updates, workers=workers, is_final=True)
     return choice.rule

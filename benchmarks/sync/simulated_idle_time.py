@@ -33,13 +33,13 @@ UNIT = "share of worker time (simulated)"
 
 CASES: Mapping[str, tuple[ShippedRule, TriggerName]] = {
     "independent": (Independent(), "fixed"),
-    "leader_background": (Leader(sync_every=PERIOD), "background"),
-    "leader_total_count": (Leader(sync_every=PERIOD), "total-count"),
-    "leader_fixed": (Leader(sync_every=PERIOD), "fixed"),
+    "leader_background": (Leader(sync_every=PERIOD, pull=0.1), "background"),
+    "leader_total_count": (Leader(sync_every=PERIOD, pull=0.1), "total-count"),
+    "leader_fixed": (Leader(sync_every=PERIOD, pull=0.1), "fixed"),
     "local_sgd_total_count": (LocalSGD(sync_every=PERIOD), "total-count"),
     "local_sgd_fixed": (LocalSGD(sync_every=PERIOD), "fixed"),
     "slowmo_fixed": (SlowMo(sync_every=PERIOD), "fixed"),
-    "diloco_fixed": (DiLoCo(sync_every=PERIOD), "fixed"),
+    "diloco_fixed": (DiLoCo(sync_every=PERIOD, outer_lr=0.7, outer_momentum=0.9), "fixed"),
     "easgd_background": (EASGD(sync_every=PERIOD), "background"),
     "downpour_background": (Downpour(sync_every=PERIOD), "background"),
     "allreduce_fixed": (AllReduce(), "fixed"),

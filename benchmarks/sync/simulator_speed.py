@@ -81,7 +81,7 @@ def _cases(workload: Workload, batch: int, every: int) -> dict[str, SimulationCo
     speeds = {worker: (1.0, 1.3, 2.0, 4.0)[worker % 4] for worker in range(WORKERS)}
     full = SimulationConfig(
         workload=workload,
-        rule=Leader(sync_every=every),
+        rule=Leader(sync_every=every, pull=0.1),
         samples=period,
         workers=WORKERS,
         local_batch=batch,
@@ -125,7 +125,7 @@ def _shorten(config: SimulationConfig) -> SimulationConfig:
     rule, steps = config.rule, SHORT_STEPS
     if isinstance(rule, Leader):
         steps = min(SHORT_STEPS, rule.sync_every)
-        rule = Leader(sync_every=steps)
+        rule = Leader(sync_every=steps, pull=0.1)
     return replace(config, rule=rule, samples=2 * steps * config.workers * config.local_batch)
 
 

@@ -14,7 +14,7 @@ from shoal.workloads.workload import Workload, cross_entropy
 
 
 @pytest.mark.parametrize("updates", [24, 25], ids=["ends on a round", "ends after one"])
-@pytest.mark.parametrize("option", ["diloco", "DiLoCo", "leader"])
+@pytest.mark.parametrize("option", ["diloco", "leader"])
 def test_a_simulated_loss_is_that_of_a_real_run(monkeypatch, option, updates):
     """All samples are equal, so their order and the number of workers do not matter."""
     data = torch.ones(8, 2), torch.zeros(8, dtype=torch.int64)

@@ -58,12 +58,18 @@ MODES = {
     "all-reduce": {},
     "powersgd": {"sync": sync.PowerSGD()},
     "local-sgd": {"sync": sync.LocalSGD(sync_every=PERIOD)},
-    "diloco-total-count": {"sync": sync.DiLoCo(sync_every=PERIOD), "trigger": "total-count"},
-    "leader": {"sync": sync.Leader(sync_every=PERIOD)},
-    "leader-background": {"sync": sync.Leader(sync_every=PERIOD), "trigger": "background"},
+    "diloco-total-count": {
+        "sync": sync.DiLoCo(sync_every=PERIOD, outer_lr=0.7, outer_momentum=0.9),
+        "trigger": "total-count",
+    },
+    "leader": {"sync": sync.Leader(sync_every=PERIOD, pull=0.1)},
+    "leader-background": {
+        "sync": sync.Leader(sync_every=PERIOD, pull=0.1),
+        "trigger": "background",
+    },
     "parameter-server": {"sync": sync.Downpour(sync_every=PERIOD), "trigger": "background"},
     "groups": {"sync": sync.LocalSGD(sync_every=PERIOD)},
-    "leader-groups": {"sync": sync.Leader(sync_every=PERIOD)},
+    "leader-groups": {"sync": sync.Leader(sync_every=PERIOD, pull=0.1)},
     "sparse-overlap": {"sync": LosslessSparseLoCo(**SPARSE, overlap=True)},
     "sparse-groups": {"sync": LosslessSparseLoCo(**SPARSE, overlap=True)},
 }
@@ -72,12 +78,14 @@ VARIANTS = {
     "sharded": {},  # The campaign has this one with --sharded.
     "sparse": {"sync": LosslessSparseLoCo(**SPARSE)},
     "leader-background-leaders": {
-        "sync": sync.Leader(sync_every=PERIOD, groups=2),
+        "sync": sync.Leader(sync_every=PERIOD, groups=2, pull=0.1, global_pull=0.1),
         "trigger": "background",
     },
     "leader-background-discard": {**MODES["leader-background"], "lost": "discard"},
     "leader-groups-background": MODES["leader-background"],
-    "leader-groups-leaders": {"sync": sync.Leader(sync_every=PERIOD, groups=2)},
+    "leader-groups-leaders": {
+        "sync": sync.Leader(sync_every=PERIOD, groups=2, pull=0.1, global_pull=0.1)
+    },
     "groups-total-count": {**MODES["groups"], "trigger": "total-count"},
     "groups-discard": {**MODES["groups"], "lost": "discard"},
     "groups-shards": {**MODES["groups"], "shards": "fixed"},
@@ -86,7 +94,10 @@ VARIANTS = {
     "distant-rounds": {"sync": sync.LocalSGD(sync_every=10_000)},
     "distant-groups": {"sync": sync.LocalSGD(sync_every=10_000)},
     "distant-groups-total": {"sync": sync.LocalSGD(sync_every=10_000), "trigger": "total-count"},
-    "leader-distant-groups": {"sync": sync.Leader(sync_every=10_000), "trigger": "background"},
+    "leader-distant-groups": {
+        "sync": sync.Leader(sync_every=10_000, pull=0.1),
+        "trigger": "background",
+    },
 }
 LIMIT_STEPS = 9
 

@@ -23,9 +23,9 @@ SAMPLES, EPOCHS, WORKERS = 44, 2, 5
 RULES = {
     "local-sgd": sync.LocalSGD(sync_every=3),
     "warm-up": sync.LocalSGD(sync_every=3, warmup_steps=5),
-    "diloco": sync.DiLoCo(sync_every=3),
+    "diloco": sync.DiLoCo(sync_every=3, outer_lr=0.7, outer_momentum=0.9),
     "downpour": sync.Downpour(sync_every=3),
-    "leader": sync.Leader(sync_every=3),
+    "leader": sync.Leader(sync_every=3, pull=0.1),
     "sparse": LosslessSparseLoCo(**SPARSE),
     "sparse-overlap": LosslessSparseLoCo(**SPARSE, overlap=True),
 }
@@ -210,7 +210,9 @@ def test_an_overlapped_round_sends_its_message_a_period_early(monkeypatch):
                 fleet.step()
 
     monkeypatch.setattr(SyncPointThreadWorld, "send", record)
-    train_linear(sync.SparseLoCo(sync_every=4, overlap=True), loop)
+    train_linear(
+        sync.SparseLoCo(sync_every=4, overlap=True, outer_lr=1.0, outer_momentum=0.5), loop
+    )
     assert sends == [4, 4, 8, 12, 16, 20]  # The first round has nothing to apply.
 
 
@@ -232,12 +234,20 @@ def test_sparse_loco_evaluates_its_center_only_while_training_goes_on(epochs):
             used += [which for which in ("center", "mean") if torch.equal(read(which), default)]
         return used, fleet._session.length.max_epochs
 
-    rule = sync.SparseLoCo(sync_every=2, density=0.5, overlap=True)
+    rule = sync.SparseLoCo(
+        sync_every=2, density=0.5, overlap=True, outer_lr=1.0, outer_momentum=0.5
+    )
     for used, planned in train_linear(rule, loop):
         assert used == (["mean", "center", "center", "mean"] if planned else ["mean"] * 4)
 
 
-@pytest.mark.parametrize("rule", [sync.SparseLoCo(sync_every=4), sync.DiLoCo(sync_every=4)])
+@pytest.mark.parametrize(
+    "rule",
+    [
+        sync.SparseLoCo(sync_every=4, outer_lr=1.0, outer_momentum=0.5),
+        sync.DiLoCo(sync_every=4, outer_lr=0.7, outer_momentum=0.9),
+    ],
+)
 def test_a_worker_that_alone_misses_a_round_before_an_evaluation_is_healed(rule, monkeypatch):
     attempt, report, failed = SyncDriver._attempt, PeriodicStrategy._report, []
 
@@ -303,4 +313,4 @@ def test_no_step_is_skipped_when_a_worker_joins_just_before_an_evaluation():
         return fleet.step_count - int(average.n_averaged)
 
     script = ThreadScript(joins={1: 4})  # at the round of step 6
-    assert train_linear(sync.Leader(sync_every=2), loop, script) == [0, 0]
+    assert train_linear(sync.Leader(sync_every=2, pull=0.1), loop, script) == [0, 0]

@@ -54,7 +54,7 @@ def check_parity(make_loader, scenario, run_dir, *, batch=4, **options):
     per_epoch = expected[1] // EPOCHS
     init = {"batch": batch}
     if "leader" in scenario:
-        init["sync"] = shoal.sync.Leader(sync_every=2)
+        init["sync"] = shoal.sync.Leader(sync_every=2, pull=0.1)
     if "resume" in scenario:
         init |= {"run_dir": run_dir, "resume": True}
         for step in (per_epoch, 2 * per_epoch - 1):

@@ -75,9 +75,9 @@ def count_waits() -> dict[str, list[list[str]]]:
         "bf16 wire": {"sync": BUCKETS, "wire": "bf16"},
         "changing buffer": {"sync": BUCKETS},
         "noise scale": {"sync": BUCKETS, "noise_scale": True},
-        "leader": {"sync": Leader(sync_every=8)},
+        "leader": {"sync": Leader(sync_every=8, pull=0.1)},
         "local sgd": {"sync": LocalSGD(sync_every=8)},
-        "diloco": {"sync": DiLoCo(sync_every=8)},
+        "diloco": {"sync": DiLoCo(sync_every=8, outer_lr=0.7, outer_momentum=0.9)},
     }
     found: dict[str, list[list[str]]] = {}
     data = tuple(torch.cat([part] * 10) for part in make_data())
@@ -125,11 +125,11 @@ def survive(scenario: str, workers: int, directory: Path) -> dict[str, Any]:
     model = make_model()
     options: dict[str, Any] = {"sync": BUCKETS, "batch_policy": f"constant:{GLOBAL_BATCH}"}
     if scenario == "shared-gpu":
-        options = {"sync": Leader(sync_every=2), "device": "cuda:0"}
+        options = {"sync": Leader(sync_every=2, pull=0.1), "device": "cuda:0"}
     elif scenario == "background":
-        options = {"sync": Leader(sync_every=2), "trigger": "background"}
+        options = {"sync": Leader(sync_every=2, pull=0.1), "trigger": "background"}
     elif scenario in ("diloco", "groups"):
-        options = {"sync": DiLoCo(sync_every=2)}
+        options = {"sync": DiLoCo(sync_every=2, outer_lr=0.7, outer_momentum=0.9)}
     fleet = shoal.init(model, make_optimizer(model), **options)
     data, pause_seconds, last = make_data(), 0.0, None
     for _ in fleet.epochs(10_000):

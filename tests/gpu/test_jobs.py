@@ -154,7 +154,7 @@ def train_there(directory: str, slot: int, rules: list[SyncRule[Any]], result: s
 @needs_three
 def test_workers_join_and_leave_under_rules_whose_replicas_differ(tmp_path: Path) -> None:
     rules = {
-        "leader": Leader(sync_every=4, global_sync_every=4),
+        "leader": Leader(sync_every=4, global_sync_every=4, pull=0.1),
         "easgd": EASGD(sync_every=4),
         "sgp": SGP(sync_every=4),
         "powersgd": PowerSGD(warmup_steps=3),

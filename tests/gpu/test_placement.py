@@ -98,7 +98,11 @@ def test_a_trained_part_beside_the_wrapper_joins_it_on_the_gpu(group) -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"sync": Leader(sync_every=2)}, {"sync": DiLoCo(sync_every=2)}],
+    [
+        {},
+        {"sync": Leader(sync_every=2, pull=0.1)},
+        {"sync": DiLoCo(sync_every=2, outer_lr=0.7, outer_momentum=0.9)},
+    ],
     ids=["auto", "leader", "diloco"],
 )
 def test_a_frozen_part_stays_on_the_cpu(group, tmp_path, options) -> None:

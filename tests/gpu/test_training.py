@@ -124,7 +124,9 @@ def test_mixed_precision_matches_the_plain_loop(precision: str) -> None:
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), **TOLERANCE)
 
 
-@pytest.mark.parametrize("sync", [None, Leader(sync_every=100)], ids=["all_reduce", "leader"])
+@pytest.mark.parametrize(
+    "sync", [None, Leader(sync_every=100, pull=0.1)], ids=["all_reduce", "leader"]
+)
 def test_a_loss_that_is_not_finite_changes_nothing(sync: Any) -> None:
     """The host learns of it only after backward has run."""
     model = Counting()

@@ -261,7 +261,9 @@ def test_a_second_training_loader_that_cannot_be_divided_warns(caplog):
 
 def test_a_second_loader_does_not_put_the_output_model_into_a_training_step():
     with pytest.raises(shoal.UsageError, match="Do not prepare that loader"):
-        train_with_second_loader({"sync": shoal.sync.DiLoCo()})
+        train_with_second_loader(
+            {"sync": shoal.sync.DiLoCo(sync_every=500, outer_lr=0.7, outer_momentum=0.9)}
+        )
 
 
 def test_a_local_gather_beside_an_open_loader_warns(monkeypatch, caplog):

@@ -224,7 +224,9 @@ def test_alone(options):
 
 
 def test_one_worker_under_leader():
-    assert_close(outcome(fit(ShoalStrategy(sync=shoal.sync.Leader()))), outcome(fit()))
+    assert_close(
+        outcome(fit(ShoalStrategy(sync=shoal.sync.Leader(sync_every=64, pull=0.1)))), outcome(fit())
+    )
 
 
 @pytest.mark.parametrize("script", ["idle", "one-sided failures"])
@@ -845,7 +847,10 @@ def test_a_validation_inside_an_accumulation_precedes_the_update(options):
 
 def test_a_validation_inside_an_accumulation_under_leader():
     train = partial(fit, val_check_interval=3, patience=3)
-    assert_close(outcome(train(ShoalStrategy(sync=shoal.sync.Leader()))), outcome(train()))
+    assert_close(
+        outcome(train(ShoalStrategy(sync=shoal.sync.Leader(sync_every=64, pull=0.1)))),
+        outcome(train()),
+    )
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
@@ -1239,7 +1244,9 @@ def test_a_worker_without_a_batch_applies_the_update_of_the_others():
 
 def test_several_optimizers_under_a_sync_rule_are_named():
     with pytest.raises(shoal.UsageError, match="a sync rule with several optimizers"):
-        fit_manually(ShoalStrategy(sync=shoal.sync.Leader()), module=Adversarial)
+        fit_manually(
+            ShoalStrategy(sync=shoal.sync.Leader(sync_every=64, pull=0.1)), module=Adversarial
+        )
 
 
 def test_gradients_that_are_kept_between_steps_are_refused():

@@ -207,7 +207,9 @@ def test_an_epoch_begins_with_its_number_after_a_shortened_one(monkeypatch):
 
 
 def test_one_worker_under_leader():
-    assert_close(outcome(train({"sync": shoal.sync.Leader()})), outcome(train()))
+    assert_close(
+        outcome(train({"sync": shoal.sync.Leader(sync_every=64, pull=0.1)})), outcome(train())
+    )
 
 
 @pytest.mark.parametrize("script", ["idle", "one-sided failures"])

@@ -191,8 +191,7 @@ def check_script():
 
 def train_whole_run(mode):
     """These runs end on a round. Its outer step harmed the saved model, but the stored results have it."""
-    has_outer_step = mode in ("diloco", "gated")
-    launch(mode, 2, program=(last_outer_step if has_outer_step else train).__file__)
+    launch(mode, 2, program=last_outer_step.__file__)
     return read_results()
 
 

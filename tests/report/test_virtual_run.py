@@ -85,7 +85,9 @@ def test_headline_has_the_score_of_the_saved_model(tmp_path: Path) -> None:
     data = (torch.randn(16, 6), torch.zeros(16, dtype=torch.long))
     model = torch.nn.Linear(6, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    fleet = shoal.init(model, optimizer, sync=shoal.sync.Leader(sync_every=2), run_dir=tmp_path)
+    fleet = shoal.init(
+        model, optimizer, sync=shoal.sync.Leader(sync_every=2, pull=0.1), run_dir=tmp_path
+    )
     for _ in fleet.epochs(1):
         for x, y in fleet.batches(data, local_batch=8):
             fleet.backward(torch.nn.functional.cross_entropy(model(x), y))

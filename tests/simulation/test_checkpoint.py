@@ -116,6 +116,15 @@ def test_a_damaged_checkpoint_is_refused_and_kept(tmp_path):
     assert path.exists()
 
 
+def test_a_checkpoint_from_before_the_rule_chose_keeps_the_papers_values(tmp_path):
+    earlier = checkpoint.SimulationCheckpoint(tmp_path, setup(Leader(sync_every=4, pull=0.1))).path
+    config = setup(Leader(sync_every=4))
+    assert config.rule.pull == 0.5
+    assert checkpoint.SimulationCheckpoint(tmp_path, config).path != earlier
+    earlier.touch()
+    assert checkpoint.SimulationCheckpoint(tmp_path, config).path == earlier
+
+
 def test_a_checkpoint_runs_no_code(tmp_path):
     class Marker:
         def __reduce__(self):

@@ -17,7 +17,8 @@ from shoal.sync import (
     Lookahead,
     PowerSGD,
 )
-from shoal.sync.defaults import FITTED_RULES, choose_settings, find_shortfall
+from shoal.sync.defaults import PAPER_SETTINGS, choose_settings
+from shoal.sync.shortfall import find_shortfall
 
 
 @pytest.mark.parametrize(
@@ -53,7 +54,7 @@ def test_the_formula_adds_only_the_missing_keys(name, keys, updates, workers, ch
     assert choose_settings(name, keys, updates=updates, workers=workers) == chosen
 
 
-@given(st.sampled_from(FITTED_RULES), st.integers(1, 10**7), st.integers(1, 1024))
+@given(st.sampled_from(list(PAPER_SETTINGS)), st.integers(1, 10**7), st.integers(1, 1024))
 def test_chosen_settings_have_rounds_and_get_no_warning(name, updates, workers):
     rule = RULES[name](**choose_settings(name, {}, updates=updates, workers=workers))
     assert updates // rule.sync_every >= min(updates, 12)
@@ -71,17 +72,37 @@ def test_the_period_suits_any_fragments_and_delay(fragments, delay, updates):
     ("rule", "updates", "problem"),
     [
         (
-            Leader(groups=2, sync_every=16, pull=0.5, global_sync_every=2048),
+            Leader(groups=2, sync_every=16, pull=0.5, global_sync_every=2048, global_pull=0.1),
             1000,
             "between the groups",
         ),
-        (DiLoCo(), 200, "allow no round, so the workers mostly train apart"),
-        (DiLoCo(), 1000, "allow 2 rounds, but this outer momentum needs about 150"),
-        (DiLoCo(sync_every=300, fragments=3), 1000, "allow 3 rounds"),
-        (LeaderGated(), 5000, "allow 78 rounds, but this outer momentum"),
-        (Leader(), 1000, "allow 15 rounds, too few for pull=0.1"),
-        (Leader(groups=2, global_sync_every=192), 500, "too few for pull=0.1"),
-        (LocalSGD(), 100, "allow 1 round, so"),
+        (
+            DiLoCo(sync_every=500, outer_lr=0.7, outer_momentum=0.9),
+            200,
+            "allow no round, so the workers mostly train apart",
+        ),
+        (
+            DiLoCo(sync_every=500, outer_lr=0.7, outer_momentum=0.9),
+            1000,
+            "allow 2 rounds, but this outer momentum needs about 150",
+        ),
+        (
+            DiLoCo(sync_every=300, fragments=3, outer_lr=0.7, outer_momentum=0.9),
+            1000,
+            "allow 3 rounds",
+        ),
+        (
+            LeaderGated(sync_every=64, outer_lr=0.7, outer_momentum=0.9),
+            5000,
+            "allow 78 rounds, but this outer momentum",
+        ),
+        (Leader(sync_every=64, pull=0.1), 1000, "allow 15 rounds, too few for pull=0.1"),
+        (
+            Leader(groups=2, global_sync_every=192, sync_every=64, pull=0.1, global_pull=0.1),
+            500,
+            "too few for pull=0.1",
+        ),
+        (LocalSGD(sync_every=64), 100, "allow 1 round, so"),
         (BMUF(), 1000, "needs about 96"),
         (EASGD(sync_every=50), 100, "allow 2 rounds"),
     ],
@@ -95,11 +116,11 @@ def test_too_few_rounds_are_named_with_settings_that_have_enough(rule, updates, 
 @pytest.mark.parametrize(
     ("rule", "updates"),
     [
-        (DiLoCo(), 75_000),
-        (Leader(), 3200),
-        (Leader(pull=0.0), 1000),
-        (Leader(), 3),
-        (LocalSGD(warmup_steps=100), 100),
+        (DiLoCo(sync_every=500, outer_lr=0.7, outer_momentum=0.9), 75_000),
+        (Leader(sync_every=64, pull=0.1), 3200),
+        (Leader(pull=0.0, sync_every=64), 1000),
+        (Leader(sync_every=64, pull=0.1), 3),
+        (LocalSGD(warmup_steps=100, sync_every=64), 100),
         (Lookahead(), 10),
         (PowerSGD(), 10),
     ],

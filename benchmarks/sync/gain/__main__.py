@@ -19,12 +19,10 @@ from benchmarks.sync.gain.scripts import JUDGING, SCRIPTS, TUNING
 from benchmarks.sync.gain.simulated import Cell, simulate_loss
 from benchmarks.sync.rules import create_rule
 from shoal.sync import SyncRule
-from shoal.sync.registry import RULES
 
 _RULES = ("diloco", "leader_gated", "sparse_loco", "local_sgd", "leader")
-_CLASSES = tuple(RULES[name].__name__ for name in _RULES)
 _CONTROLS = ("leader:output=leader", "random_leader:output=leader", "diloco:sync_every=64")
-OPTIONS = (*_RULES, *_CONTROLS, *_CLASSES)
+OPTIONS = (*_RULES, *_CONTROLS)
 
 
 class LossCache:

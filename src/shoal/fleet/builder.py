@@ -200,7 +200,6 @@ class FleetBuilder:
             model=self._model,
             optimizer=self._optimizer,
             rule=settings.sync,
-            given_settings=self._read_given_settings(),
             scaling=RateScaling(settings.rates.rule, first_step),
             options=settings.rounds,
             world=self._world,
@@ -232,13 +231,6 @@ class FleetBuilder:
                 settings={**common, "device": str(device), "schedule": repr(given.schedule)},
             ),
         )
-
-    def _read_given_settings(self) -> dict[str, Any] | None:
-        if (option := self._settings.overrides.sync) is None:
-            return None
-        from shoal.fleet.overrides.imposed_sync import read_rule_settings  # It imports every rule.
-
-        return read_rule_settings(option)
 
     def _read_first_step(self) -> dict[str, Any] | None:
         supervisor = self._world.supervisor_client

@@ -27,6 +27,7 @@ from shoal.simulation.leases import PICKLED_FUNCTIONS
 from shoal.simulation.training import EagerTrainer
 from shoal.sync.leader import Leader
 from shoal.sync.leader_gated import EARLIER_MARGIN, LeaderGated
+from shoal.sync.periodic import PeriodicRule
 from shoal.workloads.batches import GeneratorStates, hash_batch
 from shoal.workloads.fingerprint import describe_code
 
@@ -109,8 +110,22 @@ def _read(path: Path) -> tuple[Scheduler, Any]:
 def _choose_name(directory: Path, setup: SimulationConfig) -> tuple[SimulationConfig, str]:
     """Return the configuration to simulate, and the name of its checkpoint.
 
-    A checkpoint of shoal 0.6 or earlier keeps the default margin that ``LeaderGated`` had then.
+    An earlier release's checkpoint keeps the papers' values for the keys that its rule leaves out.
     """
+    rule = setup.rule
+    if isinstance(rule, PeriodicRule) and rule.left_out:
+        # A copy leaves out no key, so the configuration does not choose again.
+        papers: Any = rule.with_choice({})
+        earlier, name = _choose_name_by_margin(directory, replace(setup, rule=replace(papers)))
+        if (directory / f"simulation-{name}.pt").exists():
+            return earlier, name
+    return _choose_name_by_margin(directory, setup)
+
+
+def _choose_name_by_margin(
+    directory: Path, setup: SimulationConfig
+) -> tuple[SimulationConfig, str]:
+    """A checkpoint of shoal 0.6 or earlier keeps the default margin that ``LeaderGated`` had then."""
     rule = setup.rule
     if not isinstance(rule, LeaderGated) or rule.margin not in (None, EARLIER_MARGIN):
         return setup, _hash_configuration(setup)
@@ -126,10 +141,12 @@ def _hash_configuration(setup: SimulationConfig) -> str:
     model = setup.workload.build(setup.seed)
     optimizer = type(setup.optimizer.spec.build(model.named_parameters()))
     rule = setup.rule
-    if isinstance(rule, Leader):
-        # Earlier releases lack this field, which a simulation does not use.
+    if isinstance(rule, PeriodicRule):
+        # Earlier releases lack these, which a simulation does not use.
         rule = copy.copy(rule)
-        vars(rule).pop("output", None)
+        vars(rule).pop("left_out", None)
+        if isinstance(rule, Leader):
+            vars(rule).pop("output", None)
     code = [describe_code(part) for part in (rule, setup.schedule, optimizer)]
     versions = _FORMAT, torch.__version__
     text = repr([versions, settings, code, hash_batch(model.state_dict())])

@@ -20,6 +20,7 @@ from shoal.simulation.network import BroadcastName, LinkClass, NetworkTopology
 from shoal.simulation.training import OptimizerConfig
 from shoal.sync.base import SyncRule
 from shoal.sync.groups import even_groups
+from shoal.sync.periodic import PeriodicRule
 from shoal.sync.pulling import scalings_of
 from shoal.sync.registry import by_name
 from shoal.sync.wire import Wire
@@ -91,6 +92,7 @@ class SimulationConfig:
     """The settings of one simulated run.
 
     Attributes:
+        rule: The keys that it leaves out are chosen as in a real run.
         samples: The run ends at the first round by which this many samples are used.
         workers: The initial number of workers.
         schedule: Learning-rate factor as a function of samples used. Default: constant.
@@ -159,6 +161,10 @@ class SimulationConfig:
                 f"Cannot simulate {self.capacity:,} workers. Use at most {MAX_WORKERS:,}, "
                 "including those that join."
             )
+        if isinstance(self.rule, PeriodicRule) and self.rule.left_out:
+            updates = max(1, self.samples // (self.workers * self.local_batch))
+            chosen = self.rule.choose(updates=updates, workers=self.workers)
+            object.__setattr__(self, "rule", self.rule.with_choice(chosen))
         check_choice(self.trigger, get_args(TriggerName), "trigger")
         check_choice(self.mode, get_args(ModeName), "mode")
         check_choice(self.shards, get_args(ShardName), "shards")

@@ -1,9 +1,9 @@
-"""The settings that suit a run's length, and the settings that cannot work in it.
+"""The settings that suit a run's length.
 
-The classes' defaults are the papers' values, for very long runs. ``--sync`` chooses by this formula instead,
-for U planned updates on each of N workers::
+The papers' values are for very long runs. A key that is left out of a rule's class or of ``--sync`` follows
+this formula instead, for U planned updates on each of N workers::
 
-    sync_every     = U / 320, at least 16 and at most the class's default; U / 12 if that is less
+    sync_every     = U / 320, at least 16 and at most the paper's; U / 12 if that is less
     rounds         = U / sync_every
     A              = min(sqrt(N + 1), rounds / 6), from 1 to 10 / 3
     outer_lr       = 1
@@ -23,15 +23,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
 from typing import Any
 
-from shoal.sync.base import SyncRule
-from shoal.sync.lookahead import Lookahead
-from shoal.sync.registry import RULES
-
-FITTED_RULES = ("leader", "leader_gated", "diloco", "sparse_loco", "local_sgd")
-"""The rules for which the formula chooses."""
+AUTO: Any = "auto"
+"""The default of a setting that the formula chooses."""
+PAPER_SETTINGS: dict[str, dict[str, Any]] = {
+    "leader": {"sync_every": 64, "pull": 0.1, "global_pull": 0.1, "output": None},
+    "leader_gated": {"sync_every": 64, "outer_lr": 0.7, "outer_momentum": 0.9},
+    "diloco": {"sync_every": 500, "outer_lr": 0.7, "outer_momentum": 0.9},
+    "sparse_loco": {"sync_every": 16, "outer_lr": 1.0, "outer_momentum": 0.5},
+    "local_sgd": {"sync_every": 64},
+}
+"""The rules for which the formula chooses, with the values of the keys for which a run has no choice."""
 FEWEST_ROUNDS = 12
 """A short run gets a period that leaves it this many rounds."""
 
@@ -40,12 +43,6 @@ _MOST_ROUNDS = 320
 _ROUNDS_PER_AMPLIFICATION = 6
 _MAX_AMPLIFICATION = 10 / 3
 _PULL = 0.5
-# Below these, a rule gains little or nothing over one worker.
-_NEEDED_ROUNDS = 4
-_NEEDED_TOTAL_PULL = 5
-_NEEDED_ROUNDS_PER_AMPLIFICATION = 5
-_NEEDED_ROUNDS_PER_SQUARED_AMPLIFICATION = 1.5  # A momentum of 0.9 still does harm at 78 rounds.
-_MOMENTUM_KEYS = ("outer_momentum", "slow_momentum", "block_momentum")
 
 
 def choose_settings(
@@ -63,7 +60,7 @@ def choose_settings(
         >>> choose_settings("leader", {"sync_every": 32}, updates=1000, workers=8)
         {'pull': 0.5, 'output': 'near'}
     """
-    if name not in FITTED_RULES:
+    if name not in PAPER_SETTINGS:
         return {}
     chosen: dict[str, Any] = {"sync_every": _choose_period(name, given, updates)}
     if name == "leader":
@@ -73,14 +70,14 @@ def choose_settings(
         if "pull" not in given and "global_pull" not in given:
             chosen["output"] = "near"
     elif name != "local_sgd":
-        period = _read_count(given, "sync_every") or chosen["sync_every"]
+        period = read_count(given, "sync_every") or chosen["sync_every"]
         rounds = FEWEST_ROUNDS if updates is None else updates // period
         limits = math.sqrt(workers + 1), rounds / _ROUNDS_PER_AMPLIFICATION, _MAX_AMPLIFICATION
         chosen |= _choose_outer_step(given, max(1, min(limits)))
     return {key: value for key, value in chosen.items() if key not in given}
 
 
-def _read_count(given: Mapping[str, Any], key: str) -> int:
+def read_count(given: Mapping[str, Any], key: str) -> int:
     """Return 0 for a value that is missing or invalid. The rule's class reports the second case."""
     value = given.get(key)
     return value if isinstance(value, int) and value > 0 else 0
@@ -89,15 +86,14 @@ def _read_count(given: Mapping[str, Any], key: str) -> int:
 def _choose_period(name: str, given: Mapping[str, Any], updates: int | None) -> int:
     period = _USUAL_PERIOD
     if updates is not None:
-        updates -= _read_count(given, "warmup_steps")
-        longest = next(one.default for one in fields(RULES[name]) if one.name == "sync_every")
-        assert isinstance(longest, int)
+        updates -= read_count(given, "warmup_steps")
+        longest = PAPER_SETTINGS[name]["sync_every"]
         period = min(max(period, updates // _MOST_ROUNDS), longest)
         period = max(1, min(period, updates // FEWEST_ROUNDS))
-    if global_period := _read_count(given, "global_sync_every"):
+    if global_period := read_count(given, "global_sync_every"):
         return max(one for one in range(1, period + 1) if global_period % one == 0)
-    fragments = _read_count(given, "fragments") or 1
-    return fragments * max(period // fragments, _read_count(given, "delay") + 1)
+    fragments = read_count(given, "fragments") or 1
+    return fragments * max(period // fragments, read_count(given, "delay") + 1)
 
 
 def _choose_outer_step(given: Mapping[str, Any], amplification: float) -> dict[str, float]:
@@ -110,79 +106,3 @@ def _choose_outer_step(given: Mapping[str, Any], amplification: float) -> dict[s
         return {"outer_lr": min(1.0, float(f"{amplification * (1 - momentum):.2g}"))}
     lr = max(lr, 1.0) if isinstance(lr, int | float) else 1.0
     return {"outer_lr": 1.0, "outer_momentum": round(max(0.0, 1 - lr / amplification), 2)}
-
-
-@dataclass(frozen=True)
-class Shortfall:
-    """Why a run has too few rounds for its rule, in whole sentences, and the settings that fix that."""
-
-    problem: str
-    better: dict[str, Any]
-
-
-def find_shortfall(rule: SyncRule[Any], *, updates: int, workers: int) -> Shortfall | None:
-    """Return what keeps ``rule`` from gaining much over one worker, if other settings would do better.
-
-    Example:
-        >>> from shoal.sync import DiLoCo
-        >>> find_shortfall(DiLoCo(), updates=1000, workers=3).better
-        {'sync_every': 16, 'outer_lr': 1.0, 'outer_momentum': 0.5}
-    """
-    settings = rule.settings()
-    # Lookahead's rounds involve no other worker. A user's rule may mean anything by its settings.
-    has_period = type(rule) in RULES.values() and "sync_every" in settings
-    if not has_period or isinstance(rule, Lookahead):
-        return None
-    periodic_updates = updates - _read_count(settings, "warmup_steps")
-    if periodic_updates <= 0 or (problem := _describe_problem(settings, periodic_updates)) is None:
-        return None
-    kept = {key: settings[key] for key in ("groups", "fragments", "delay") if key in settings}
-    better = choose_settings(rule.name, kept, updates=periodic_updates, workers=workers)
-    better.pop("output", None)  # It does not depend on the rounds.
-    if getattr(rule, "global_sync_every", None) is not None:
-        better["global_sync_every"] = 2 * better["sync_every"]
-    if rule.name not in FITTED_RULES:
-        rounds = max(FEWEST_ROUNDS, _count_momentum_rounds(settings))
-        better = {"sync_every": max(1, periodic_updates // rounds)}
-    if _describe_problem(settings | better, periodic_updates) is not None:
-        return None  # The run is too short for any setting.
-    return Shortfall(problem, better)
-
-
-def _count_momentum_rounds(settings: Mapping[str, Any]) -> int:
-    """Count the rounds that the rule's outer momentum needs."""
-    momentum = next((settings[key] for key in _MOMENTUM_KEYS if key in settings), 0)
-    if not momentum:
-        return 0
-    amplification = 1 / (1 - momentum)
-    linear = _NEEDED_ROUNDS_PER_AMPLIFICATION * amplification
-    return round(max(linear, _NEEDED_ROUNDS_PER_SQUARED_AMPLIFICATION * amplification**2))
-
-
-def _describe_problem(settings: Mapping[str, Any], updates: int) -> str | None:
-    period = settings["sync_every"]
-    rounds = updates // period
-    count = f"{rounds:,} round{'s' * (rounds != 1)}" if rounds else "no round"
-    start = f"With sync_every={period}, the run's {updates:,} updates allow {count}"
-    needed = _count_momentum_rounds(settings)
-    if 0 < rounds < needed:
-        return (
-            f"{start}, but this outer momentum needs about {needed:,}. The model may end worse than "
-            "one worker's."
-        )
-    if rounds < _NEEDED_ROUNDS:
-        return f"{start}, so the workers mostly train apart."
-    # LeaderGated's pull concerns only the workers that it excludes.
-    pull = settings["pull"] if "global_pull" in settings else 0
-    if 0 < pull * rounds < _NEEDED_TOTAL_PULL:
-        return (
-            f"{start}, too few for pull={pull:g}. The model will be about as good as one worker's."
-        )
-    if settings.get("groups", 1) != 1:
-        global_period = settings["global_sync_every"]
-        if updates // global_period < _NEEDED_ROUNDS:
-            return (
-                f"With global_sync_every={global_period}, the run's {updates:,} updates allow too few "
-                "rounds between the groups, so they mostly train apart."
-            )
-    return None

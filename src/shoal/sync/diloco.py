@@ -11,6 +11,7 @@ from torch import Size, Tensor
 from shoal.errors import UsageError
 from shoal.scaling.checks import below_one, boolean, check_multiple, fraction, integer, positive
 from shoal.sync.base import Exchange, Outcome, Pull, Signals
+from shoal.sync.defaults import AUTO
 from shoal.sync.periodic import PeriodicRule
 from shoal.sync.pulling import interpolate
 from shoal.sync.states import Counters
@@ -47,8 +48,8 @@ class DiLoCo(PeriodicRule[DiLoCoState]):
         D = c - mean x;   b <- mu b + D;   c <- c - outer_lr (D + mu b)
         x <- c + mixing (x - c)                                  ``delay`` steps later
 
-    The defaults are the paper's, for runs of 75,000 steps or more. ``--sync diloco``
-    [fits them to the run](sync-rules.md#what-the-run-chooses).
+    The run [chooses](sync-rules.md#what-the-run-chooses) the arguments that are ``"auto"``. The paper has
+    ``sync_every=500, outer_lr=0.7, outer_momentum=0.9``, for runs of 75,000 steps or more.
 
     Args:
         sync_every: Inner steps between exchanges of the same fragment (H), a multiple of ``fragments``.
@@ -80,9 +81,9 @@ class DiLoCo(PeriodicRule[DiLoCoState]):
         [[-1.0], [-1.0]]
     """
 
-    sync_every: int = integer(500)
-    outer_lr: float = positive(0.7)
-    outer_momentum: float = below_one(0.9)
+    sync_every: int = integer(AUTO)
+    outer_lr: float = positive(AUTO)
+    outer_momentum: float = below_one(AUTO)
     nesterov: bool = boolean(True)
     fragments: int = integer(1)
     delay: int = integer(0, at_least=0)

@@ -31,6 +31,7 @@ from shoal.sync.base import (
     Signals,
     StatisticsPolicy,
 )
+from shoal.sync.defaults import AUTO
 from shoal.sync.periodic import MOMENTUM_POLICIES, SCORES
 from shoal.sync.pulling import follow_accepted, interpolate
 from shoal.sync.scoring import (
@@ -72,9 +73,9 @@ class Leader(ScoringRule[LeaderState]):
 
     Use it when workers may be faulty, or when none may wait for another. Its rounds average nothing, so a
     bad worker does not affect the others. A round sends half the bytes of averaging, but gains less from more
-    workers, so with healthy ones, [choose a rule that averages](sync-rules.md#choose-a-rule). The default
-    pull needs a run of several thousand steps. ``--sync leader``
-    [fits it to the run](sync-rules.md#what-the-run-chooses).
+    workers, so with healthy ones, [choose a rule that averages](sync-rules.md#choose-a-rule). The run
+    [chooses](sync-rules.md#what-the-run-chooses) the arguments that are ``"auto"``. The paper has
+    ``sync_every=64, pull=0.1, global_pull=0.1``, which need a run of several thousand steps.
 
     After the optimizer step, with group leader z and global leader z_G::
 
@@ -107,16 +108,16 @@ class Leader(ScoringRule[LeaderState]):
             statistics. See :mod:`shoal.sync.policies`.
         output: The model that the run evaluates and saves, unless ``which=`` names another. ``"mean"`` is
             the paper's. ``"near"`` is the mean without faulty workers, and usually the best choice. The
-            default is ``"leader"``, but ``--sync leader`` [chooses](sync-rules.md#what-the-run-chooses)
-            ``"near"``. ``"own"`` is each worker's replica. Checkpoints and joiners always get the leader,
+            default is ``"near"``, or ``"leader"`` with a pull of your own or with ``--groups``.
+            ``"own"`` is each worker's replica. Checkpoints and joiners always get the leader,
             so a resume that trains on may change this argument. With ``--groups``, it applies only after
             training.
 
     Raises:
         UsageError: An argument is out of range.
 
-    Source: Teng et al. 2019 (arXiv 1905.10395), Algorithm 1. The default periods follow the authors'
-        earlier scripts. The default pull and the anchor follow their later code.
+    Source: Teng et al. 2019 (arXiv 1905.10395), Algorithm 1. The periods above follow the authors'
+        earlier scripts. The pull and the anchor follow their later code.
 
     Deviates: These points correct defects in the authors' code. A worker with a non-finite score or
         weights never leads. Non-finite weights are replaced, since a pull would keep them. A group with
@@ -134,10 +135,10 @@ class Leader(ScoringRule[LeaderState]):
         [[0.0], [4.0]]
     """
 
-    sync_every: int = integer(64)
+    sync_every: int = integer(AUTO)
     global_sync_every: int | None = integer(None)
-    pull: float = fraction(0.1)
-    global_pull: float = fraction(0.1)
+    pull: float = fraction(AUTO)
+    global_pull: float = fraction(AUTO)
     groups: int | Literal["machine"] = 1
     score: ScoreName = choice(*SCORES)
     window: int = integer(10)
@@ -146,7 +147,7 @@ class Leader(ScoringRule[LeaderState]):
     momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
     statistics_policy: StatisticsPolicy = choice("own", "leader", "mean", "recompute")
     # Stored simulations are named after the repr, and this field does not change training.
-    output: Literal["leader", "mean", "near", "own"] | None = field(default=None, repr=False)
+    output: Literal["leader", "mean", "near", "own"] | None = field(default=AUTO, repr=False)
 
     name = "leader"
     alone = "plain SGD: the only worker leads, and a leader is not pulled"

@@ -12,6 +12,7 @@ from torch import Size, Tensor
 
 from shoal.scaling.checks import below_one, boolean, choice, fraction, integer, number, positive
 from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, ScoreName, Signals
+from shoal.sync.defaults import AUTO
 from shoal.sync.distances import gather_rows, measure_distances
 from shoal.sync.output_models import estimate_margin
 from shoal.sync.periodic import SCORES
@@ -80,6 +81,8 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
 
         margin = 1.5 max(the best worker's spread, the median spread, 3 (median s - min s))
 
+    The run [chooses](sync-rules.md#what-the-run-chooses) the arguments that are ``"auto"``.
+
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
         margin: A fixed margin in units of the loss, >= 0. It should exceed the differences between healthy
@@ -123,11 +126,11 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
           checkpoint can hold such a worker's optimizer state.
     """
 
-    sync_every: int = integer(64)
+    sync_every: int = integer(AUTO)
     margin: float | None = number(None)
     pull: float = fraction(0.1)
-    outer_lr: float = positive(0.7)
-    outer_momentum: float = below_one(0.9)
+    outer_lr: float = positive(AUTO)
+    outer_momentum: float = below_one(AUTO)
     score: ScoreName = choice(*SCORES)
     window: int = integer(10)
     verify: bool = boolean(False)

@@ -9,6 +9,7 @@ from torch import Size, Tensor
 
 from shoal.scaling.checks import choice, integer
 from shoal.sync.base import Exchange, MomentumPolicy, Outcome, Signals, StatisticsPolicy
+from shoal.sync.defaults import AUTO
 from shoal.sync.periodic import (
     MEAN_STATISTICS_POLICIES,
     MOMENTUM_POLICIES,
@@ -33,7 +34,8 @@ class LocalSGD(PeriodicRule[LocalSGDState]):
     Use it for equal, reliable workers on slow links. One bad worker corrupts the mean.
 
     Args:
-        sync_every: Optimizer steps between averages (H), >= 1.
+        sync_every: Optimizer steps between averages (H), >= 1. By default the run
+            [chooses](sync-rules.md#what-the-run-chooses) it.
         warmup_steps: Initial steps that all-reduce gradients instead (post-local SGD), >= 0. The first
             period starts after them.
         momentum_policy: ``"keep"``, ``"reset"`` or ``"interpolate"`` (average) the momentum.
@@ -54,7 +56,7 @@ class LocalSGD(PeriodicRule[LocalSGDState]):
         [[2.0], [2.0]]
     """
 
-    sync_every: int = integer(64)
+    sync_every: int = integer(AUTO)
     warmup_steps: int = integer(0, at_least=0)
     momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
     statistics_policy: StatisticsPolicy = choice(*MEAN_STATISTICS_POLICIES)

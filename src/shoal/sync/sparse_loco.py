@@ -11,6 +11,7 @@ from torch import Size, Tensor
 
 from shoal.scaling.checks import below_one, boolean, choice, fraction, integer, positive
 from shoal.sync.base import Exchange, Outcome, RuleCapabilities, Signals
+from shoal.sync.defaults import AUTO
 from shoal.sync.periodic import PeriodicRule
 from shoal.sync.states import PER_ROW, Counters
 from shoal.sync.top_k import TopKCodec, average_messages
@@ -46,6 +47,8 @@ class SparseLoCo(PeriodicRule[SparseLoCoState]):
         D = mean m;   b <- mu b + D;   c <- c + outer_lr (D + mu b)
         x <- c + decay (u - m),  e = 0            with residual="replica"
         x <- c,                  e <- u - m       with residual="buffer"
+
+    The run [chooses](sync-rules.md#what-the-run-chooses) the arguments that are ``"auto"``.
 
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
@@ -88,10 +91,10 @@ class SparseLoCo(PeriodicRule[SparseLoCoState]):
           replica instead.
     """
 
-    sync_every: int = integer(16)
+    sync_every: int = integer(AUTO)
     density: float = positive(1 / 32, high=1)
-    outer_lr: float = positive(1.0)
-    outer_momentum: float = below_one(0.5)
+    outer_lr: float = positive(AUTO)
+    outer_momentum: float = below_one(AUTO)
     decay: float = fraction(0.95)
     residual: Literal["replica", "buffer"] = choice("replica", "buffer")
     overlap: bool = boolean(False)

@@ -10,8 +10,8 @@ import shoal
 
 RULES = {
     "Leader": shoal.sync.Leader(sync_every=2, pull=0.2),
-    "DiLoCo": shoal.sync.DiLoCo(sync_every=2, outer_momentum=0.7),
-    "SparseLoCo": shoal.sync.SparseLoCo(sync_every=2),
+    "DiLoCo": shoal.sync.DiLoCo(sync_every=2, outer_momentum=0.7, outer_lr=0.7),
+    "SparseLoCo": shoal.sync.SparseLoCo(sync_every=2, outer_lr=1.0, outer_momentum=0.5),
 }
 model = task.make_classifier()
 # With momentum here too, the outer momentum of these short rounds would diverge.

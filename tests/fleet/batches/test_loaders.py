@@ -101,7 +101,7 @@ def test_loader_processes_follow_the_sampler(tmp_path):
     check_parity(make, "alone", tmp_path)
 
 
-@pytest.mark.parametrize("sync", [None, shoal.sync.Leader(sync_every=2)])
+@pytest.mark.parametrize("sync", [None, shoal.sync.Leader(sync_every=2, pull=0.1)])
 def test_schedule_and_metrics_count_only_trained_samples(sync, tmp_path):
     init = {"run_dir": tmp_path, "schedule": shoal.schedules.cosine(), "sync": sync}
     collect(IDS, epochs=2, init=init, local_batch=4, limit_steps=3)
@@ -210,7 +210,7 @@ def test_samplers_that_differ_are_refused_and_the_checkpoint_survives(tmp_path):
     )
 
 
-FIXED = {"sync": shoal.sync.Leader(sync_every=2), "shards": "fixed"}
+FIXED = {"sync": shoal.sync.Leader(sync_every=2, pull=0.1), "shards": "fixed"}
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from tests.printed import list_warnings
 
 pytestmark = pytest.mark.slow
 
-RULES = [None, shoal.sync.Leader(sync_every=2)]
+RULES = [None, shoal.sync.Leader(sync_every=2, pull=0.1)]
 
 
 class Stream(IterableDataset):

@@ -49,8 +49,8 @@ def compare(rank, directory):
                 return train(connect(rank), sync, **options)
             return train(connect(2), sync, **options | {"crash_at": None})
 
-    leader = shoal.sync.Leader(sync_every=2, momentum_policy="interpolate")
-    for sync in (leader, shoal.sync.DiLoCo(sync_every=2)):
+    leader = shoal.sync.Leader(sync_every=2, momentum_policy="interpolate", pull=0.1)
+    for sync in (leader, shoal.sync.DiLoCo(sync_every=2, outer_lr=0.7, outer_momentum=0.9)):
         # One worker unfreezes a round before the other.
         late = run(f"late-{sync.name}", sync, thaw_at=1 + 2 * rank)
         early = run(f"early-{sync.name}", sync, thaw_at=1 + 2 * rank, frozen_at_init=False)

@@ -162,7 +162,7 @@ every_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 
 @every_script
 @pytest.mark.parametrize(
-    "sync", [None, shoal.sync.Leader(sync_every=2)], ids=["allreduce", "leader"]
+    "sync", [None, shoal.sync.Leader(sync_every=2, pull=0.1)], ids=["allreduce", "leader"]
 )
 @pytest.mark.ci_cases(
     "allreduce-one_cycle",

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import shoal
 from shoal.sync import RULES, DiLoCo, LocalSGD, PowerSGD
+from shoal.sync.defaults import PAPER_SETTINGS
 
 BATCH = 4
 PERIOD = 3
@@ -43,7 +44,9 @@ class Case:
 
 def create_rule(name):
     has_period = "sync_every" in RULES[name].__dataclass_fields__
-    return RULES[name](**({"sync_every": PERIOD} if has_period else {}))
+    return RULES[name](
+        **PAPER_SETTINGS.get(name, {}) | ({"sync_every": PERIOD} if has_period else {})
+    )
 
 
 RULES_OF_EACH_KIND = ("leader", "diloco", "sparse_loco", "eamsgd", "powersgd")
@@ -69,7 +72,10 @@ CASES = {
     },
     "accumulating_leader": Case(sync=LEADER, samples=80, **ACCUMULATING),
     "accumulating_diloco": Case(sync=DILOCO, samples=80, **ACCUMULATING),
-    "uneven_diloco": Case(sync=DiLoCo(sync_every=4, fragments=2, delay=1), **ACCUMULATING),
+    "uneven_diloco": Case(
+        sync=DiLoCo(sync_every=4, fragments=2, delay=1, outer_lr=0.7, outer_momentum=0.9),
+        **ACCUMULATING,
+    ),
     "uneven_eamsgd": Case(sync=create_rule("eamsgd"), **ACCUMULATING),
     "uneven_powersgd": Case(sync=PowerSGD(), **ACCUMULATING),
     **{

@@ -113,7 +113,7 @@ def test_an_aborted_forward_pass_leaves_a_registered_module_unchanged(script):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sync", [None, Leader(sync_every=2)])
+@pytest.mark.parametrize("sync", [None, Leader(sync_every=2, pull=0.1)])
 def test_the_index_counts_micro_batches_as_enumerate_does(sync):
     def worker(world=None):
         model, optimizer, *_ = build()

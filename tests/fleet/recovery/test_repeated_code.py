@@ -13,7 +13,7 @@ DATA = classes(25)
 
 
 @pytest.mark.parametrize("stop_at", [4, 6])
-@pytest.mark.parametrize("sync", [None, shoal.sync.Leader(sync_every=2)])
+@pytest.mark.parametrize("sync", [None, shoal.sync.Leader(sync_every=2, pull=0.1)])
 @pytest.mark.fast_cases(1)
 def test_code_around_the_batches_applies_once_through_a_stop_and_a_resume(tmp_path, stop_at, sync):
     def run(stop_at=None, **options):

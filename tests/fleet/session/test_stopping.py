@@ -13,7 +13,7 @@ from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, s
 from tests.nightly import keep_in_ci
 from tests.warm_start import run_shoal
 
-RULES = [shoal.sync.AllReduce(), shoal.sync.Leader(sync_every=3), shoal.sync.PowerSGD()]
+RULES = [shoal.sync.AllReduce(), shoal.sync.Leader(sync_every=3, pull=0.1), shoal.sync.PowerSGD()]
 
 
 def run(world=None, *, how="stop", at_step=None, at_epoch=None, **options):

@@ -148,7 +148,7 @@ def test_several_workers_with_a_join_and_a_kill(name: str) -> None:
 @pytest.mark.parametrize("name", [name for name in RECIPES if name != "unfreeze"])
 @pytest.mark.fast_cases(2)
 def test_one_worker_under_a_sync_rule(name: str) -> None:
-    trained = RECIPES[name].train(sync=shoal.sync.Leader(sync_every=1))
+    trained = RECIPES[name].train(sync=shoal.sync.Leader(sync_every=1, pull=0.1))
     assert_same_state(trained, RECIPES[name].train_plain(), tolerance(name))
 
 

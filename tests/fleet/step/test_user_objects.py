@@ -66,7 +66,7 @@ def test_sync_batch_norm_ignores_the_default_process_group(monkeypatch: pytest.M
 def test_sync_batch_norm_warns_where_it_cannot_synchronize(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    init(nn.SyncBatchNorm(2), sync=shoal.sync.Leader()).close()
+    init(nn.SyncBatchNorm(2), sync=shoal.sync.Leader(sync_every=64, pull=0.1)).close()
     assert "SyncBatchNorm" in caplog.text
 
 
@@ -143,7 +143,7 @@ def test_compile_needs_no_graph_break(mode: str, before_init: bool) -> None:
         assert torch.equal((wrapped if before_init else compile_())(x), model(x))
 
 
-@pytest.mark.parametrize("sync", [None, shoal.sync.Leader()])
+@pytest.mark.parametrize("sync", [None, shoal.sync.Leader(sync_every=64, pull=0.1)])
 def test_copies_and_closed_models_have_no_trace_of_shoal(sync: Any, tmp_path: Path) -> None:
     plain, (x, _) = classifier(norm=True), classes(8)
     model = copy.deepcopy(plain)
@@ -186,7 +186,7 @@ class Versioned(nn.Linear):
         super()._load_from_state_dict(state, prefix, metadata, *rest)
 
 
-@pytest.mark.parametrize("options", [{}, {"sync": shoal.sync.Leader(sync_every=1)}])
+@pytest.mark.parametrize("options", [{}, {"sync": shoal.sync.Leader(sync_every=1, pull=0.1)}])
 def test_versions_extra_state_and_infinities_survive_a_resume(options: Any, tmp_path: Path) -> None:
     def make() -> Versioned:
         model = Versioned()

@@ -87,7 +87,9 @@ def test_rank_zero_follows_an_evaluation_after_a_step_that_it_saw_fail():
     torch.testing.assert_close(results[0][0], ema)
 
 
-@pytest.mark.parametrize("sync", [shoal.sync.AllReduce(), shoal.sync.Leader(sync_every=2)])
+@pytest.mark.parametrize(
+    "sync", [shoal.sync.AllReduce(), shoal.sync.Leader(sync_every=2, pull=0.1)]
+)
 @pytest.mark.fast_cases(1)
 def test_checkpoints_include_the_loop_body(tmp_path, sync):
     options = {"run_dir": tmp_path, "checkpoint_seconds": 1e-9, "sync": sync}

@@ -80,7 +80,7 @@ def test_theorem_5_at_a_few_points() -> None:
 
 
 def test_reported_models_depend_on_the_rule() -> None:
-    led, averaged = train(small(Leader(sync_every=4))), train(small(Independent()))
+    led, averaged = train(small(Leader(sync_every=4, pull=0.1))), train(small(Independent()))
     elastic = train(small(EASGD(sync_every=4, beta=0.43, synchronous=True)))
     assert set(led.errors) == set(averaged.errors) == set(MODELS[1:])
     assert set(elastic.errors) == set(MODELS)
@@ -90,7 +90,7 @@ def test_reported_models_depend_on_the_rule() -> None:
 
 def test_diverged_fleet_is_still_evaluated() -> None:
     broken = {worker: (WorkerFault(kind="nan"),) for worker in range(4)}
-    found = train(small(Leader(sync_every=4), faults=broken))
+    found = train(small(Leader(sync_every=4, pull=0.1), faults=broken))
     assert found.record.ended == "diverged"
     error = found.errors["leader"]
     assert error is not None and error > 50
@@ -217,7 +217,9 @@ def test_checkpoint_differs_from_the_initial_state() -> None:
     resumed, whole = equivalence.list_pairs(create_context("leader", "E13").settings)[
         "paused in mid-period and not"
     ]
-    start = equivalence.PlainFleet(load_workload("digits_tiny"), Leader(), 3, 98_000, lr=0.05)
+    start = equivalence.PlainFleet(
+        load_workload("digits_tiny"), Leader(sync_every=64, pull=0.1), 3, 98_000, lr=0.05
+    )
     assert torch.equal(resumed, whole) and not torch.equal(resumed, start.x)
 
 
@@ -227,7 +229,7 @@ def test_gaussian_mixture_is_learnable_and_deterministic() -> None:
     found = train(
         SimulationConfig(
             workload=one,
-            rule=Leader(sync_every=16),
+            rule=Leader(sync_every=16, pull=0.1),
             samples=16 * 4 * 32 * 6,
             workers=4,
             local_batch=32,

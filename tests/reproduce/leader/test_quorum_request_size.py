@@ -38,7 +38,7 @@ def test_estimated_request_size_matches_real_requests(
         world = ElasticWorld(BoardLink(tmp_path / "board", slot=0))
         model = torch.nn.Linear(4, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-        rule = Leader(sync_every=4, global_sync_every=4)
+        rule = Leader(sync_every=4, global_sync_every=4, pull=0.1)
         fleet = shoal.init(model, optimizer, sync=rule, world=world)
         for _ in fleet.epochs(1):
             for (x,) in fleet.batches(

@@ -108,7 +108,7 @@ def test_drop_last_leaves_no_small_step_at_a_large_rate():
         ({"optimizer": {"name": "adamw", "lr": 1}}, {}, "adamw, got heavy_ball"),
         ({"local_batch": 8}, {}, "--local-batch 4"),
         ({}, {"scaling": None}, "needs a study"),
-        ({}, {"sync": shoal.sync.Leader(sync_every=2)}, "all-reduce"),
+        ({}, {"sync": shoal.sync.Leader(sync_every=2, pull=0.1)}, "all-reduce"),
     ],
 )
 def test_advice_for_something_else_is_refused(changes, options, message):

@@ -12,7 +12,6 @@ from shoal.errors import UsageError
 from shoal.fleet.strategies.factory import RoundOptions
 from shoal.sync import AllReduce, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
-from shoal.sync.defaults import choose_settings
 from shoal.sync.registry import RULES
 
 _ROUND_KEYS = tuple(field.name for field in fields(RoundOptions))
@@ -23,7 +22,6 @@ def impose_sync(text: str, own: RoundOptions) -> tuple[SyncRule[Any], RoundOptio
     """Return the rule of ``--sync``, and the options that take the place of the script's ``own``.
 
     A trigger belongs to its rule, so the script's does not apply. Its other options stay unless they are given.
-    The rule has the settings for an unknown length, which ``RuleChoice`` replaces once it knows the length.
 
     Raises:
         UsageError: A key or a value is invalid, or the rule does not work with the trigger.
@@ -42,8 +40,7 @@ def impose_sync(text: str, own: RoundOptions) -> tuple[SyncRule[Any], RoundOptio
                 raise UsageError(
                     f"{name} has no setting {key}. {suggest(key, [*rule_keys, *_ROUND_KEYS])}"
                 )
-        arguments = read_rule_settings(text)
-        rule = kind(**choose_settings(name, arguments, updates=None, workers=1), **arguments)
+        rule = kind(**{key: _read_value(settings[key]) for key in settings if key in rule_keys})
         given = {key: settings[key] for key in _ROUND_KEYS if key in settings}
         options = replace(own, **{"trigger": "fixed", **given})
         if isinstance(rule, AllReduce) and "trigger" in given:
@@ -52,12 +49,6 @@ def impose_sync(text: str, own: RoundOptions) -> tuple[SyncRule[Any], RoundOptio
         # One worker's statistics are their own mean, so only the workers can check those.
         check_features(features - {Feature.MEAN_STATISTICS})
     return rule, options
-
-
-def read_rule_settings(text: str) -> dict[str, Any]:
-    """Return the arguments that ``--sync`` gives to its rule's class."""
-    _, settings = parse_sync(text)
-    return {key: _read_value(value) for key, value in settings.items() if key not in _ROUND_KEYS}
 
 
 def _read_value(text: str) -> object:

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from shoal.fleet.sync.rounds.driver import SyncDriver
     from shoal.fleet.sync.rounds.flat import FlatWeights
     from shoal.fleet.sync.rounds.transport import BroadcastTransport
-    from shoal.sync.leader import Leader
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,16 +82,11 @@ class RoundOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class StrategyFactory:
-    """Build a worker's executor, replica, session and strategy.
-
-    Attributes:
-        given_settings: Those of the rule in ``--sync``, or None if the rule is the script's.
-    """
+    """Build a worker's executor, replica, session and strategy."""
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
     rule: SyncRule[Any]
-    given_settings: dict[str, Any] | None
     scaling: RateScaling
     options: RoundOptions
     world: World
@@ -143,7 +137,6 @@ class StrategyFactory:
         world: SyncPointWorld,
         transport: BroadcastTransport,
     ) -> DriverT:
-        from shoal.fleet.sync.rounds.choice import RuleChoice
         from shoal.fleet.sync.rounds.flat import AuxiliaryStateView
 
         auxiliary = AuxiliaryStateView(flat, self.optimizer, executor.norm, executor.buffers)
@@ -151,7 +144,6 @@ class StrategyFactory:
         driver = kind(
             self.rule, flat=flat, auxiliary=auxiliary, world=world, transport=transport, wire=wire
         )
-        driver.choice = RuleChoice(self.rule, self.given_settings)
         supervisor = self.world.supervisor_client
         if supervisor is not None and (chosen := supervisor.state.chosen_sync) is not None:
             driver.choice.take(chosen)
@@ -217,11 +209,12 @@ class StrategyFactory:
 
     def _without_chosen_output(self) -> StrategyFactory:
         """A group's module keeps its own model, so evaluations score that unless the user names another."""
-        given = self.given_settings
-        if given is None or "output" in given or self.rule.name != "leader":
+        from shoal.sync.leader import Leader
+
+        rule = self.rule
+        if not (isinstance(rule, Leader) and "output" in rule.left_out):
             return self
-        rule = replace(cast("Leader", self.rule), output=None)
-        return replace(self, rule=rule, given_settings={**given, "output": None})
+        return replace(self, rule=type(rule)(**rule.given, output=None))
 
     def _hierarchical(self, link: GroupLink) -> SyncStrategy:
         from shoal.fleet.strategies.hierarchical import HierarchicalStrategy

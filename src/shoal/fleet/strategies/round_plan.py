@@ -9,13 +9,13 @@ from shoal.distributed.control.overrides import RunOverrides, format_sync, parse
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.session.length import count_own_steps
 from shoal.fleet.sync.rounds.driver import SyncDriver
-from shoal.sync.defaults import Shortfall, find_shortfall
+from shoal.sync.shortfall import Shortfall, find_shortfall
 
 _log = logging.getLogger(__name__)
 
 
 class RoundPlanner:
-    """Chooses the keys that ``--sync`` leaves out, and warns if given ones allow too few rounds."""
+    """Chooses the keys that the rule leaves out, and warns if given ones allow too few rounds."""
 
     def __init__(self, session: WorkerSession, rounds: SyncDriver) -> None:
         self._session = session
@@ -68,7 +68,7 @@ class RoundPlanner:
         choice, settings = self._rounds.choice, self._session.settings
         before = dict(settings)
         settings["sync"] = repr(choice.rule)
-        if choice.given is not None:
+        if choice.has_keys:
             settings["chosen_sync"] = choice.settings if choice.is_made else None
         return settings != before
 
@@ -80,10 +80,13 @@ class RoundPlanner:
         else:
             unit = "worker" if self._session.steps.are_local else "group"
             reason = f"chosen for {updates:,} updates on {replicas} {unit}{'s' * (replicas != 1)}"
-        assert self._option is not None
-        name, given = parse_sync(self._option)
-        option = format_sync(name, self._rounds.choice.settings | given)
-        text = f"Training with --sync {option}, {reason}."
+        chosen = self._rounds.choice.settings
+        if self._option is None:
+            rule = f"{type(self._rounds.rule).__name__} at {_format_arguments(chosen)}"
+        else:
+            name, given = parse_sync(self._option)
+            rule = f"--sync {format_sync(name, chosen | given)}"
+        text = f"Training with {rule}, {reason}."
         self._session.recorder.notify({"kind": "note", "text": text}, text)
 
     def _warn(self, updates: int, replicas: int) -> None:
@@ -92,11 +95,14 @@ class RoundPlanner:
             _log.warning("%s %s", shortfall.problem, self._suggest(shortfall))
 
     def _suggest(self, shortfall: Shortfall) -> str:
-        if self._option is None:
-            arguments = ", ".join(f"{key}={value}" for key, value in shortfall.better.items())
-            return f"Pass {arguments} to {type(self._rounds.rule).__name__}."
-        name, given = parse_sync(self._option)
-        settings = given | shortfall.better
+        settings = dict(shortfall.better)
         if self._rounds.choice.has_chosen("output"):  # A given pull would end that choice.
             settings["output"] = self._rounds.choice.settings["output"]
-        return f"Use --sync {format_sync(name, settings)}."
+        if self._option is None:
+            return f"Pass {_format_arguments(settings)} to {type(self._rounds.rule).__name__}."
+        name, given = parse_sync(self._option)
+        return f"Use --sync {format_sync(name, given | settings)}."
+
+
+def _format_arguments(settings: dict[str, Any]) -> str:
+    return ", ".join(f"{key}={value!r}" for key, value in settings.items())

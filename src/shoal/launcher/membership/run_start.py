@@ -155,7 +155,7 @@ class RunStart:
 
     def _take_description(self, described: Mapping[str, Any]) -> None:
         self._described = described
-        # Up to 0.7 the key is missing, and the run has trained with the classes' defaults.
+        # Without the key, the run has chosen nothing, and has trained with the papers' values.
         if (chosen := described.get("chosen_sync", {})) is not None:
             self._registry.state.chosen_sync = chosen
         # Each group has a first step and a seed of its own.

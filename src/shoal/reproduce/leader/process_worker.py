@@ -35,7 +35,7 @@ AWAIT_SECONDS = 90.0
 
 
 def leader() -> Leader:
-    return Leader(sync_every=SYNC_EVERY, global_sync_every=SYNC_EVERY)
+    return Leader(sync_every=SYNC_EVERY, global_sync_every=SYNC_EVERY, pull=0.1)
 
 
 def main() -> None:

@@ -265,7 +265,7 @@ def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) 
 def test_a_slow_group_that_is_not_connected_keeps_its_samples(groups: Any) -> None:
     """Its rank 0 dies in a period, and the successor is silent until long after the other's part ends."""
     run = groups()
-    settings = {"epochs": 1, "sync": shoal.sync.Leader(sync_every=100)}
+    settings = {"epochs": 1, "sync": shoal.sync.Leader(sync_every=100, pull=0.1)}
     fast = run.start(0, **settings)
     doomed = run.start(1, hold_at=2, **settings)
     slow = run.start(1, hold_at=2, **settings)
@@ -392,17 +392,21 @@ def test_a_group_whose_loss_is_not_finite_ends_all_of_its_members(groups: Any) -
 
 RULES = [
     shoal.sync.EASGD(sync_every=3),
-    shoal.sync.DiLoCo(sync_every=3),
-    shoal.sync.LeaderGated(sync_every=3),
-    shoal.sync.LeaderGated(sync_every=3, score="probe", verify=True),
+    shoal.sync.DiLoCo(sync_every=3, outer_lr=0.7, outer_momentum=0.9),
+    shoal.sync.LeaderGated(sync_every=3, outer_lr=0.7, outer_momentum=0.9),
+    shoal.sync.LeaderGated(
+        sync_every=3, score="probe", verify=True, outer_lr=0.7, outer_momentum=0.9
+    ),
     shoal.sync.SlowMo(sync_every=3),
     shoal.sync.SGP(),
     shoal.sync.Lookahead(),
     shoal.sync.Independent(),
     shoal.sync.Downpour(),
-    shoal.sync.Leader(sync_every=4, anchor=0.1, statistics_policy="mean"),
-    shoal.sync.Leader(sync_every=4, momentum_policy="interpolate", statistics_policy="leader"),
-    shoal.sync.Leader(sync_every=4, score="probe", verify=True),
+    shoal.sync.Leader(sync_every=4, anchor=0.1, statistics_policy="mean", pull=0.1),
+    shoal.sync.Leader(
+        sync_every=4, momentum_policy="interpolate", statistics_policy="leader", pull=0.1
+    ),
+    shoal.sync.Leader(sync_every=4, score="probe", verify=True, pull=0.1),
 ]
 
 

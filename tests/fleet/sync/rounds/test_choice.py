@@ -1,4 +1,4 @@
-"""A run chooses the keys that ``--sync`` leaves out once, and does not end on an outer step."""
+"""A run chooses the keys that its rule leaves out once, and does not end on an outer step."""
 
 import json
 
@@ -9,7 +9,8 @@ from torch import nn
 import shoal
 from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.fleet.sync.rounds.choice import RuleChoice
-from shoal.sync import BMUF, DiLoCo, LeaderGated, SlowMo, SparseLoCo
+from shoal.sync import BMUF, RULES, DiLoCo, LeaderGated, SlowMo, SparseLoCo
+from shoal.sync.defaults import PAPER_SETTINGS
 from tests.fleet.sync.rounds.thread_fleet import ThreadFleet
 from tests.printed import list_printed
 
@@ -88,20 +89,45 @@ def test_an_unknown_length_is_named_with_its_values(caplog):
     assert line.endswith("sync_every=16,wire=bf16, since the run's length is unknown.")
 
 
+@pytest.mark.parametrize("name", PAPER_SETTINGS)
+def test_a_class_chooses_as_the_option_does(name, monkeypatch):
+    def find_rule(**options):
+        model, _, fleet = start(**options)
+        with fleet:
+            train(model, fleet, fleet.steps(torch.ones(8, 1), local_batch=1, max_steps=24))
+            return fleet._rounds.rule
+
+    own = find_rule(sync=RULES[name]())
+    monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps({"sync": name}))
+    assert own == find_rule() and own.sync_every == 2
+
+
+def test_a_script_is_told_what_its_rule_has_chosen_and_a_resume_keeps_that(tmp_path, caplog):
+    for steps in 24, 120:
+        model, _, fleet = start(sync=DiLoCo(outer_lr=0.5), run_dir=tmp_path, resume=True)
+        with fleet:
+            train(model, fleet, fleet.steps(torch.ones(8, 1), local_batch=1, max_steps=steps))
+    rule = "Training with DiLoCo at sync_every=2, outer_momentum=0.29"
+    assert list_choices(caplog) == [
+        f"{rule}, chosen for 24 updates on 1 worker.",
+        f"{rule}, which the run has chosen.",
+    ]
+
+
 def test_workers_with_different_plans_take_the_first_choice():
     fleet = ThreadFleet([nn.Linear(1, 1) for _ in range(3)], DiLoCo())
     for worker, updates in zip(fleet.workers, (None, 60, 6400), strict=True):
-        worker.rounds.choice = RuleChoice(DiLoCo(), {"outer_lr": 1.0})
+        worker.rounds.choice = RuleChoice(DiLoCo(outer_lr=1.0))
         worker.rounds.choice.plan(updates=updates, workers=3, is_final=updates is not None)
     rules = fleet.run_sync_point(lambda worker, exchange: worker.rounds.rule)
     assert rules == [DiLoCo(sync_every=5, outer_lr=1.0, outer_momentum=0.5)] * 3
 
 
-def test_a_state_without_a_choice_has_the_defaults_of_the_class():
-    choice = RuleChoice(DiLoCo(sync_every=8, outer_lr=1.0), {"sync_every": 8})
+def test_a_state_without_a_choice_has_the_papers_values():
+    choice = RuleChoice(DiLoCo(sync_every=8))
     choice.load_state_dict(None)
     choice.plan(updates=1000, workers=3, is_final=True)
-    assert choice.rule == DiLoCo(sync_every=8)
+    assert choice.rule == DiLoCo(sync_every=8, outer_lr=0.7, outer_momentum=0.9)
 
 
 LOOPS = {
@@ -132,9 +158,9 @@ def test_the_last_round_only_averages_however_the_length_is_given(loop):
 @pytest.mark.parametrize(
     "rule",
     [
-        DiLoCo(sync_every=4),
-        LeaderGated(sync_every=4),
-        SparseLoCo(sync_every=4, density=1.0, decay=1.0),
+        DiLoCo(sync_every=4, outer_lr=0.7, outer_momentum=0.9),
+        LeaderGated(sync_every=4, outer_lr=0.7, outer_momentum=0.9),
+        SparseLoCo(sync_every=4, outer_momentum=0.5, density=1.0, decay=1.0),
         SlowMo(sync_every=4, slow_lr=2.0),
         BMUF(sync_every=4, nesterov=True),
     ],

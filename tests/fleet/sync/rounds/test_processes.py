@@ -26,7 +26,9 @@ WORKERS = 3
 
 
 def leader(every: int, **settings: Any) -> Leader:
-    return Leader(sync_every=every, global_sync_every=every, **settings)
+    return Leader(
+        sync_every=every, global_sync_every=every, **{"pull": 0.1, "global_pull": 0.1} | settings
+    )
 
 
 class Launch:

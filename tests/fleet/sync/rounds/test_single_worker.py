@@ -118,7 +118,10 @@ def test_degenerate_rule_is_logged(
     trigger: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     fleet, _, _ = train(
-        1, sync=Leader(sync_every=5, global_sync_every=5), trigger=trigger, run_dir=tmp_path
+        1,
+        sync=Leader(sync_every=5, global_sync_every=5, pull=0.1),
+        trigger=trigger,
+        run_dir=tmp_path,
     )
     fleet.close()
     rows = events(tmp_path)
@@ -138,7 +141,7 @@ def events(directory: Path) -> list[dict[str, Any]]:
 
 
 def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> None:
-    rule = Leader(sync_every=5, global_sync_every=5, statistics_policy="recompute")
+    rule = Leader(sync_every=5, global_sync_every=5, statistics_policy="recompute", pull=0.1)
     with pytest.raises(UsageError, match="needs a probe set"):
         train(1, sync=rule)
     model, optimizer = task()
@@ -169,7 +172,11 @@ def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     "rule",
-    [Leader(sync_every=4, global_sync_every=4), Lookahead(sync_every=4), short(RULES["diloco"])],
+    [
+        Leader(sync_every=4, global_sync_every=4, pull=0.1),
+        Lookahead(sync_every=4),
+        short(RULES["diloco"]),
+    ],
     ids=lambda rule: rule.name,
 )
 @pytest.mark.parametrize("stop_at", [15, 18])
@@ -193,7 +200,7 @@ def test_a_state_of_another_rule_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_state_with_other_shards_is_refused(tmp_path: Path) -> None:
-    rule = Leader(sync_every=4, global_sync_every=4, score="own")
+    rule = Leader(sync_every=4, global_sync_every=4, score="own", pull=0.1)
     for before, after in (("shared", "fixed"), ("fixed", "shared")):
         place = tmp_path / before
         train(1, sync=rule, run_dir=place, stop_at=8, shards=before)[0].close()
@@ -227,7 +234,7 @@ def test_an_evaluation_that_was_cut_off_is_made_after_the_resume(tmp_path: Path,
 
 def test_evaluating_and_saving_leave_the_training_state_alone(tmp_path: Path) -> None:
     model, optimizer = task()
-    fleet = shoal.init(model, optimizer, sync=Leader(sync_every=4, global_sync_every=4))
+    fleet = shoal.init(model, optimizer, sync=Leader(sync_every=4, global_sync_every=4, pull=0.1))
 
     def loss(model: nn.Module, batch: Any) -> dict[str, tuple[float, int]]:
         assert not model.training
@@ -254,7 +261,7 @@ def test_early_stop_saves_the_current_model_not_the_last_evaluated(
     before_its_step: bool, tmp_path: Path
 ) -> None:
     model, optimizer = task()
-    fleet = shoal.init(model, optimizer, sync=Leader(sync_every=4, global_sync_every=4))
+    fleet = shoal.init(model, optimizer, sync=Leader(sync_every=4, global_sync_every=4, pull=0.1))
     for epoch in fleet.epochs(3):
         for x, y in fleet.batches(data(), local_batch=LOCAL_BATCH):
             if before_its_step and fleet.step_count == 22:
@@ -287,7 +294,7 @@ class Keeping(nn.Module):
         return self.head(hidden)
 
 
-@pytest.mark.parametrize("rule", [Leader(sync_every=4), LocalSGD(sync_every=4)], ids=repr)
+@pytest.mark.parametrize("rule", [Leader(sync_every=4, pull=0.1), LocalSGD(sync_every=4)], ids=repr)
 def test_model_with_cached_activations_can_be_output(rule: SyncRule[Any]) -> None:
     torch.manual_seed(0)
     model = Keeping()
@@ -309,7 +316,7 @@ def test_model_with_cached_activations_can_be_output(rule: SyncRule[Any]) -> Non
 
 
 def test_snapshot_does_not_alias_the_receive_buffer() -> None:
-    fleet, _, _ = train(1, sync=Leader(sync_every=4, global_sync_every=4))
+    fleet, _, _ = train(1, sync=Leader(sync_every=4, global_sync_every=4, pull=0.1))
     assert fleet._rounds is not None
     row = torch.ones_like(fleet._rounds.flat.flat)
     fleet._rounds.leader_snapshot = LeaderSnapshot(worker=1, is_own=False, row=row)
@@ -356,25 +363,27 @@ def test_invalid_settings(name: str) -> None:
     settings, text = BAD[name]
     model, optimizer = task()
     with pytest.raises(UsageError, match=text) as raised:
-        shoal.init(model, optimizer, **{"sync": Leader(), **settings})
+        shoal.init(model, optimizer, **{"sync": Leader(sync_every=64, pull=0.1), **settings})
     assert "\n" not in str(raised.value) and raised.value.exit_code == 2
 
 
 @pytest.mark.parametrize("pull", [-0.1, 1.5, float("nan")])
 def test_a_pull_outside_its_range(pull: float) -> None:
     with pytest.raises(UsageError, match=r"expects pull.*\[0, 1\]"):
-        Leader(pull=pull)
+        Leader(pull=pull, sync_every=64)
 
 
 def test_global_period_must_be_a_multiple_of_the_local_one() -> None:
     with pytest.raises(UsageError, match=r"multiple of sync_every.*got 12"):
-        Leader(sync_every=8, global_sync_every=12)
+        Leader(sync_every=8, global_sync_every=12, pull=0.1)
 
 
 def test_group_count_is_capped_at_the_worker_count() -> None:
     _, model, optimizer = train(1, sync=None)
     expected = everything(model, optimizer)
-    fleet, model, optimizer = train(1, sync=Leader(sync_every=4, global_sync_every=4, groups=2))
+    fleet, model, optimizer = train(
+        1, sync=Leader(sync_every=4, global_sync_every=4, groups=2, pull=0.1, global_pull=0.1)
+    )
     assert same(everything(model, optimizer), expected)
     fleet.close()
 
@@ -390,7 +399,7 @@ def test_probes() -> None:
         plain.probe(data(), loss_sum)
     plain.close()
     model, optimizer = task()
-    fleet = shoal.init(model, optimizer, sync=Leader(score="probe"))
+    fleet = shoal.init(model, optimizer, sync=Leader(score="probe", sync_every=64, pull=0.1))
     with pytest.raises(
         UsageError, match="2 of the 4 probe samples are in the test set, starting with sample 3"
     ):
@@ -406,9 +415,9 @@ def test_probes() -> None:
 
 def test_fixed_shards_need_a_probe() -> None:
     with pytest.raises(UsageError, match=r"with shards.*call fleet.probe") as raised:
-        train(1, sync=Leader(sync_every=4, global_sync_every=4), shards="fixed")
+        train(1, sync=Leader(sync_every=4, global_sync_every=4, pull=0.1), shards="fixed")
     assert "\n" not in str(raised.value)
-    own = Leader(sync_every=4, global_sync_every=4, score="own")
+    own = Leader(sync_every=4, global_sync_every=4, score="own", pull=0.1)
     fleet, _, _ = train(1, sync=own, shards="fixed")
     assert fleet.samples_seen == SAMPLES
     fleet.close()
@@ -419,7 +428,7 @@ def test_testing_on_the_probe_is_noticed(caplog) -> None:
         return {"loss": loss_sum(model, batch)}
 
     model, optimizer = task()
-    fleet = shoal.init(model, optimizer, sync=Leader(score="probe"))
+    fleet = shoal.init(model, optimizer, sync=Leader(score="probe", sync_every=64, pull=0.1))
     x, y = data()
     fleet.probe((x, y), loss_sum)
     fleet.evaluate((x[:8], y[:8]), metrics)
@@ -445,7 +454,7 @@ class Counting(nn.Module):
 def test_scoring_leaves_the_models_buffers_alone() -> None:
     model = Counting()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    fleet = shoal.init(model, optimizer, sync=Leader(sync_every=4, score="probe"))
+    fleet = shoal.init(model, optimizer, sync=Leader(sync_every=4, score="probe", pull=0.1))
     fleet.probe(data(), loss_sum)
     for _ in fleet.epochs(1):
         for x, y in fleet.batches(data(), local_batch=LOCAL_BATCH):
@@ -455,14 +464,18 @@ def test_scoring_leaves_the_models_buffers_alone() -> None:
     fleet.close()
 
 
-@pytest.mark.parametrize("rule", [Leader(verify=True), Leader(score="probe")], ids=repr)
+@pytest.mark.parametrize(
+    "rule",
+    [Leader(verify=True, sync_every=64, pull=0.1), Leader(score="probe", sync_every=64, pull=0.1)],
+    ids=repr,
+)
 def test_a_rule_that_needs_a_probe_asks_for_it(rule: Leader) -> None:
     with pytest.raises(UsageError, match=r"call fleet.probe\(dataset, loss_fn\)"):
         train(1, sync=rule)
 
 
 def test_an_unknown_model_is_not_evaluated() -> None:
-    fleet, _, _ = train(1, sync=Leader())
+    fleet, _, _ = train(1, sync=Leader(sync_every=64, pull=0.1))
     for call in (
         lambda: fleet.evaluate(data(), lambda model, batch: {}, which="best"),
         lambda: fleet.predict(data(), which="best"),
@@ -480,7 +493,7 @@ def test_an_unknown_model_is_not_evaluated() -> None:
         EASGD(sync_every=4, synchronous=True),
         EAMSGD(sync_every=4, momentum=0.5),
         Downpour(sync_every=4),
-        DiLoCo(sync_every=4),
+        DiLoCo(sync_every=4, outer_lr=0.7, outer_momentum=0.9),
     ],
     ids=repr,
 )
@@ -498,7 +511,7 @@ def test_center_is_evaluated_and_saved(rule: SyncRule[Any], tmp_path: Path) -> N
     fleet.close()
 
 
-@pytest.mark.parametrize("rule", [Leader(), Lookahead(), None], ids=repr)
+@pytest.mark.parametrize("rule", [Leader(sync_every=64, pull=0.1), Lookahead(), None], ids=repr)
 def test_center_is_rejected_for_a_rule_without_one(rule: SyncRule[Any] | None) -> None:
     model, optimizer = task()
     fleet = shoal.init(model, optimizer, sync=rule)
@@ -508,7 +521,7 @@ def test_center_is_rejected_for_a_rule_without_one(rule: SyncRule[Any] | None) -
 
 
 @pytest.mark.parametrize(
-    "rule", [Leader(sync_every=4, global_sync_every=4), LocalSGD(sync_every=4)]
+    "rule", [Leader(sync_every=4, global_sync_every=4, pull=0.1), LocalSGD(sync_every=4)]
 )
 def test_when_no_loss_is_finite_it_stops_and_keeps_the_last_good_state(
     rule: SyncRule[Any], tmp_path: Path

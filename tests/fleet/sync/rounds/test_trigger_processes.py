@@ -19,7 +19,7 @@ PERIOD = 4
 @pytest.mark.parametrize("trigger", ["total-count", "background"])
 @pytest.mark.release_check
 def test_training_survives_joins_leaves_hangs_and_kills(tmp_path: Path, trigger: str) -> None:
-    rule = Leader(sync_every=PERIOD, global_sync_every=PERIOD)
+    rule = Leader(sync_every=PERIOD, global_sync_every=PERIOD, pull=0.1)
     task = Task(sync=rule, trigger=trigger, slow=("w0",))
     with SupervisedFleet(tmp_path, task, workers=3) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
@@ -67,7 +67,7 @@ def test_leave_without_rounds_does_not_wait_for_the_epoch_end(tmp_path: Path) ->
 
 @pytest.mark.release_check
 def test_membership_changes_do_not_wait_for_a_round(tmp_path: Path) -> None:
-    rule = Leader(sync_every=1000, global_sync_every=1000)
+    rule = Leader(sync_every=1000, global_sync_every=1000, pull=0.1)
     with SupervisedFleet(tmp_path, Task(sync=rule, trigger="background"), workers=2) as place:
         place.until_steps(2, "w0", "w1")
         place.add()
@@ -82,7 +82,10 @@ def test_membership_changes_do_not_wait_for_a_round(tmp_path: Path) -> None:
 
 @pytest.mark.release_check
 def test_background_run_resumes_from_a_stale_lease_checkpoint(tmp_path: Path) -> None:
-    rule, kept = Leader(sync_every=8, global_sync_every=8), {"run_dir": str(tmp_path / "run")}
+    rule, kept = (
+        Leader(sync_every=8, global_sync_every=8, pull=0.1),
+        {"run_dir": str(tmp_path / "run")},
+    )
     for epochs, more in ((2, {}), (3, {"resume": True})):
         here = tmp_path / str(epochs)
         here.mkdir()

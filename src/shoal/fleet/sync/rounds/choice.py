@@ -1,4 +1,4 @@
-"""The settings that a run chooses for the keys that ``--sync`` leaves out.
+"""The settings that a run chooses for the keys that its rule leaves out.
 
 A plain loop shows its accumulation only with its first update, so that is when a worker makes its choice.
 Until then its rule is provisional.
@@ -16,47 +16,49 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from shoal.sync.base import SyncRule
-from shoal.sync.defaults import choose_settings
+from shoal.sync.periodic import PeriodicRule
 
 
 class RuleChoice:
     """Holds a run's rule, whose settings may depend on the run's length.
-
-    Args:
-        rule: The script's rule, or the one that ``--sync`` has for a run of unknown length.
-        given: The rule's settings in ``--sync``. None keeps ``rule`` as it is.
 
     Attributes:
         settings: The chosen ones.
         is_made: Whether they are final.
     """
 
-    def __init__(self, rule: SyncRule[Any], given: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, rule: SyncRule[Any]) -> None:
         self.rule = rule
-        self.given = given
+        self._open_rule = rule if isinstance(rule, PeriodicRule) and rule.left_out else None
         self.settings: dict[str, Any] = {}
-        if given is not None:
-            self.settings = choose_settings(rule.name, given, updates=None, workers=1)
-        self.is_made = given is None
+        if self._open_rule is not None:
+            self.settings = self._open_rule.choose(updates=None, workers=1)
+        self.is_made = self._open_rule is None
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the rule leaves out any."""
+        return self._open_rule is not None
 
     def plan(self, *, updates: int | None, workers: int, is_final: bool) -> None:
         """Choose the settings for ``updates`` on each worker, unless the choice is made."""
-        if self.given is not None and not self.is_made:
-            chosen = choose_settings(self.rule.name, self.given, updates=updates, workers=workers)
-            self.take(chosen, is_final=is_final)
+        if self._open_rule is not None and not self.is_made:
+            self.take(self._open_rule.choose(updates=updates, workers=workers), is_final=is_final)
 
     def take(self, settings: Mapping[str, Any], *, is_final: bool = True) -> None:
-        """Use these settings. A key that is neither given nor among them has its class's default."""
-        if self.given is None:
+        """Use these settings. A key that is neither given nor among them has the paper's value."""
+        if self._open_rule is None:
             return
         self.is_made = is_final
         if settings != self.settings:
             self.settings = dict(settings)
-            self.rule = type(self.rule)(**{**settings, **self.given})
+            self.rule = self._open_rule.with_choice(settings)
 
     def has_chosen(self, key: str) -> bool:
         """Return whether the rule has this key from the run's choice, and not from the user."""
-        return self.given is not None and key in self.settings and key not in self.given
+        return (
+            self._open_rule is not None and key in self._open_rule.left_out and key in self.settings
+        )
 
     def encode(self) -> str:
         """Return the choice for a sync point, or "" if there is none."""
@@ -71,6 +73,6 @@ class RuleChoice:
         return {"settings": dict(self.settings), "is_made": self.is_made}
 
     def load_state_dict(self, values: Mapping[str, Any] | None) -> None:
-        """Load the run's choice. Up to 0.7 there was none, and the classes' defaults applied."""
+        """Load the run's choice. A run that has stored none has trained with the papers' values."""
         values = values or {"settings": {}, "is_made": True}
         self.take(values["settings"], is_final=values["is_made"])

@@ -480,7 +480,7 @@ class SyncDriver:
             state = self.rule.state_dict(remap_rows(self._state, [0], joined=[0]))
         return {
             **self._describe(),
-            **({} if self.choice.given is None else {"choice": self.choice.state_dict()}),
+            **({"choice": self.choice.state_dict()} if self.choice.has_keys else {}),
             "ends_on_mean": self.ends_on_mean,
             "totals": self.totals.state_dict(),
             "state": state,
