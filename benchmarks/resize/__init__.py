@@ -30,18 +30,20 @@ VALIDATION_SAMPLES = 4096
 SHRINK_AT_SHARE = 0.3
 GROW_AT_SHARE = 0.55
 TIMEOUT_SECONDS = 900
+DEFAULT = "default"
+"""No ``--scaling``."""
 
 
 @dataclass(frozen=True)
 class Resize:
-    """From ``first`` workers to one and then to ``last``, once under each rule of ``--scaling``."""
+    """From ``first`` workers to one and then to ``last``, once under each of ``rules``."""
 
     first: int
     last: int
     rules: tuple[str, ...]
 
 
-RESIZES = (Resize(4, 2, ("auto",)), Resize(8, 8, ("auto", "unscaled")))
+RESIZES = (Resize(4, 2, (DEFAULT,)), Resize(8, 8, (DEFAULT, "unscaled")))
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,9 @@ def _compare(script: str, resize: Resize, out: Path) -> Iterator[Row]:
     undisturbed = _train(script, resize.first, fixed, out / f"{script}_{resize.first}")
     for rule in resize.rules:
         name = f"{script}_{resize.first}_1_{resize.last}_{rule}"
-        options = [f"--workers={resize.first}", "--script=events.toml", f"--scaling={rule}"]
+        options = [f"--workers={resize.first}", "--script=events.toml"]
+        if rule != DEFAULT:
+            options.append(f"--scaling={rule}")
         resized = _train(script, resize.first, options, out / name)
         if resized.last_workers != resize.last or not resized.share_on_one_worker:
             raise RuntimeError(f"The run in {out / name} ended before both resizes.")

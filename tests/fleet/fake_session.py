@@ -20,6 +20,7 @@ def make_session(**length):
         first_step=Fake(workers=2),
         is_first_step_assumed=False,
         is_imposed=False,
+        is_default=False,
         has_reported_change=False,
     )
     rates = Fake(

@@ -25,8 +25,6 @@ BUCKET_SOCKET_VARIABLE = "SHOAL_BUCKET_SOCKET"
 RESUME_VARIABLE = "SHOAL_RESUME"
 RUN_FILES_VARIABLE = "SHOAL_RUN_FILES"
 CHECKPOINT_SECONDS_VARIABLE = "SHOAL_CHECKPOINT_SECONDS"
-MIN_WORKERS_VARIABLE = "SHOAL_MIN_WORKERS"
-MAX_WORKERS_VARIABLE = "SHOAL_MAX_WORKERS"
 GROUP_VARIABLE = "SHOAL_GROUP"
 REPLICA_SIZE_VARIABLE = "SHOAL_REPLICA_SIZE"
 OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
@@ -143,13 +141,6 @@ class WorkerEnvironment:
         return self._variables.get(CHECKPOINT_SECONDS_VARIABLE)
 
     # The run's workers
-
-    @property
-    def worker_range(self) -> tuple[int, int] | None:
-        """The MIN and MAX of ``--workers``, if the run has a maximum."""
-        if not (most := self._variables.get(MAX_WORKERS_VARIABLE)):
-            return None
-        return int(self._variables[MIN_WORKERS_VARIABLE]), int(most)
 
     @property
     def has_groups(self) -> bool:

@@ -9,7 +9,7 @@ import typer
 HELP_OPTIONS = ["-h", "--help"]
 EXAMPLES = {
     "shoal": "shoal run --workers 4 train.py",
-    "shoal run": "shoal run --workers 1:4 --scaling auto train.py --epochs 3",
+    "shoal run": "shoal run --workers 1:4 train.py --epochs 3",
     "shoal check": "shoal check train.py --epochs 3",
     "shoal status": "shoal status runs/train-1 --watch",
     "shoal resize": "shoal resize runs/train-1 2",

@@ -28,9 +28,9 @@ ScalingOption = Annotated[
         metavar="RULE[:BATCH]",
         help=(
             "Let the learning rate follow the global batch: auto, dynamic, square_root, linear or "
-            "unscaled. auto is dynamic for SGD, and square_root for other optimizers. The script's "
-            "rate is for a global batch of BATCH, by default that of the run's first step. BATCH leaves "
-            "out a plain loop's own accumulation."
+            "unscaled. The default, auto, is dynamic for SGD and square_root for other optimizers. The "
+            "script's rate is for a global batch of BATCH, by default that of the planned size. BATCH "
+            "leaves out a plain loop's own accumulation."
         ),
         rich_help_panel=BATCH_SETTINGS,
     ),

@@ -123,6 +123,9 @@ class FleetBuilder:
             session.executor.rates.pace = SchedulerPace(
                 session, list_length_reads, default_group.read_start_workers
             )
+            session.executor.scaling.on_default_dropped.append(
+                partial(setattr, session.executor.rates, "pace", None)
+            )
         length_check = ScheduleLengthCheck(session, list_length_reads)
         session.on_loop_end.append(length_check.end_loop)
         is_stretched = settings.rates.scheduler_steps is not None
@@ -134,7 +137,7 @@ class FleetBuilder:
             session.steps.on_commit.append(BatchChangeCheck(session, is_launched=is_launched))
 
     def _paces_schedulers(self, session: WorkerSession) -> bool:
-        """Whether the batch follows the workers under ``--scaling``, and only the script moves its schedule."""
+        """Whether an imposed rule follows the workers, and only the script moves its schedule."""
         imposed, rates = self._settings.rates.imposed, session.executor.rates
         if imposed is None or imposed.is_off or self._has_rounds:
             return False
@@ -182,7 +185,16 @@ class FleetBuilder:
         recorder = self._create_recorder()
         # A run that has lost all workers before its first checkpoint begins again as it did at first.
         first = self._read_first_step()
-        first_step = FirstStep(first["workers"], first["global_batch"]) if first else None
+        first_step = None
+        if first:
+            first_step = FirstStep(
+                first["workers"], first["global_batch"], planned_batch=first.get("planned_batch")
+            )
+        supervisor = self._world.supervisor_client
+        # A group's batch has only that group's workers.
+        planned_workers = (
+            supervisor.state.planned_workers if supervisor and self._group is None else 0
+        )
         # Only then does a worker see its own gradients and their global mean.
         can_measure_noise = not self._has_rounds and self._shard is None
         common = {
@@ -200,7 +212,7 @@ class FleetBuilder:
             model=self._model,
             optimizer=self._optimizer,
             rule=settings.sync,
-            scaling=RateScaling(settings.rates.rule, first_step),
+            scaling=RateScaling(settings.rates.rule, first_step, planned_workers),
             options=settings.rounds,
             world=self._world,
             progress=TrainingProgress(
@@ -257,6 +269,8 @@ class FleetBuilder:
         executor = session.executor
         if rates.imposed is not None:
             rates.imposed.attach(session)
+            # With schedule=, the script reads the rate of its steps in param_groups.
+            executor.rates.hides_multiplier = self._settings.given.schedule is None
         if rates.rule != Unscaled() and not executor.scaling.takes_first_batch:
             reference_batch = rates.rule.reference_batch
         else:  # That of the run's first step, or 0 until it is known.

@@ -17,17 +17,18 @@ from torch import nn
 from torch.optim import Optimizer
 
 from shoal._support.urls import parse_url
-from shoal._support.worker_env import CHECKPOINT_SECONDS_VARIABLE, WorkerEnvironment
+from shoal._support.worker_env import CHECKPOINT_SECONDS_VARIABLE, WorkerEnvironment, worker_env
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet import arguments
 from shoal.fleet.evaluation.trackers import check_trackers
 from shoal.fleet.optim.combined import list_updating
-from shoal.fleet.overrides.imposed_scaling import ImposedScaling
+from shoal.fleet.overrides.imposed_scaling import ImposedScaling, has_rates
 from shoal.fleet.overrides.run_overrides import ScaledSchedule, resolve_advice
 from shoal.fleet.step.batch_policy import (
     Advised,
     BatchPolicy,
+    Constant,
     Growing,
     Split,
     batch_policy,
@@ -37,7 +38,7 @@ from shoal.fleet.step.device import check_precision
 from shoal.fleet.strategies.factory import RoundOptions
 from shoal.fleet.variables.watch import UnregisteredState
 from shoal.scaling import Measured, Rule, Schedule, Unscaled
-from shoal.sync import SyncRule
+from shoal.sync import AllReduce, SyncRule
 from shoal.sync.conflicts import Feature
 
 
@@ -73,7 +74,7 @@ class RateSettings:
     """How the global batch and the learning rate follow the workers.
 
     Attributes:
-        imposed: The rule of ``--scaling``, with what it needs to reach the script's optimizers.
+        imposed: The rule of ``--scaling`` or its default, with what it needs to reach the script's optimizers.
         advised: The script's ``Measured`` rule, also if ``imposed`` has replaced it.
         schedulers: The torch schedulers that shoal steps.
         is_user_owned: Whether ``param_groups`` shows the script's own rates from the start, and the scaled
@@ -245,14 +246,14 @@ def _resolve_rates(
     own = _resolve_own_rates(given, overrides, sync)
     schedulers = arguments.check_schedulers(given.scheduler, optimizers)
     scheduler_steps = _check_scheduler_steps(given.scheduler_steps, schedulers)
-    imposed = None
-    if overrides.scaling is not None:
-        imposed = ImposedScaling(overrides.scaling, own.rule, list_updating(optimizers))
     advised = None
     if isinstance(own.rule, Measured):
         advised = resolve_advice(own.rule, given.model, optimizers[0], run_dir)
     policy = find_imposed_policy(overrides) or batch_policy(given.batch_policy, advised)
     is_growing = isinstance(policy, Growing)
+    imposed = None
+    if overrides.scaling is not None or _takes_default_rule(given, overrides, sync, policy):
+        imposed = ImposedScaling(overrides.scaling, own.rule, list_updating(optimizers))
 
     if imposed is None:
         rule = advised or own.rule
@@ -267,7 +268,7 @@ def _resolve_rates(
     if follows_growth:
         _require_rates(optimizers)
     # A script must not see a factor that it has not asked for, since it may compute from its rate.
-    has_imposed_rule = imposed is not None and not imposed.is_off
+    has_imposed_rule = overrides.scaling is not None and rule != Unscaled()
     has_hidden_factor = _overrides_rates(overrides) or has_imposed_rule or follows_growth
     return RateSettings(
         policy=policy,
@@ -283,6 +284,19 @@ def _resolve_rates(
     )
 
 
+def _takes_default_rule(
+    given: InitArguments, overrides: RunOverrides, sync: SyncRule[Any], policy: BatchPolicy
+) -> bool:
+    """Whether the batch of an update follows the workers, and nobody has said what the rate does then."""
+    has_chosen = given.scaling is not None or overrides.schedule is not None
+    if has_chosen or isinstance(policy, Constant | Split | Growing):
+        return False
+    shares_gradients = isinstance(sync, AllReduce) or (
+        sync.reduces_gradients and sync.period is None
+    )
+    return (shares_gradients or worker_env.has_groups) and all(map(has_rates, given.optimizers))
+
+
 def _check_scheduler_steps(steps: int | None, schedulers: list[Any]) -> int | None:
     if steps is None:
         return None
@@ -293,8 +307,7 @@ def _check_scheduler_steps(steps: int | None, schedulers: list[Any]) -> int | No
 
 
 def _require_rates(optimizers: list[Optimizer]) -> None:
-    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
-    if any(group.get("lr") is None for group in groups):
+    if not all(map(has_rates, optimizers)):
         raise UsageError(
             "The optimizer has no lr that could follow a growing batch. Give it one, or pass "
             "scaling=shoal.scaling.Unscaled()."

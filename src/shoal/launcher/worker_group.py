@@ -25,8 +25,6 @@ from shoal._support.worker_env import (
     CONTROL_VARIABLE,
     GROUP_VARIABLE,
     LEASE_VARIABLE,
-    MAX_WORKERS_VARIABLE,
-    MIN_WORKERS_VARIABLE,
     OVERRIDES_VARIABLE,
     PATIENCE_VARIABLE,
     REPLICA_SIZE_VARIABLE,
@@ -255,8 +253,6 @@ def build_environment(
         ADVERTISE_VARIABLE: config.reachable,
         RUN_DIR_VARIABLE: str(config.run_dir.resolve()),
         BUCKET_URL_VARIABLE: config.bucket_url,
-        MIN_WORKERS_VARIABLE: str(config.minimum),
-        MAX_WORKERS_VARIABLE: "" if config.maximum == NO_LIMIT else str(config.maximum),
         PATIENCE_VARIABLE: str(config.patience_seconds),
     }
     optional = (

@@ -1,37 +1,28 @@
 """The warning about a global batch that changes while the learning rate does not."""
 
-import re
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
-from safetensors.torch import load_file
 
 import shoal
 from shoal.fleet.checks.batch_change import BatchChangeCheck
-from shoal.report.run import load_run
 from shoal.testing.threads import ThreadScript, run_workers
-from tests.fleet.default_group.launching import launch
 from tests.fleet.fake_session import commit, make_session
-from tests.fleet.scaling_oracle import impose
 from tests.fleet.small_fleet import classes, classifier, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
 WARNING = "the learning rate does not follow it"
-SCRIPT = """
-import torch, shoal
-torch.manual_seed(0)
-model = torch.nn.Linear(2, 1)
-fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
-for x in fleet.steps(torch.randn(64, 2), local_batch=4, max_samples=400):
-    fleet.backward(model(x).square().mean())
-    fleet.step()
-"""
 
 
-def test_it_appears_once_although_rank_0_is_replaced(caplog):
-    run_workers(4, train, ThreadScript(kills={1: 1, 0: 8}, joins={2: 4, 3: 6}))
+def test_a_run_that_began_with_a_held_batch_gets_it_once(tmp_path, caplog):
+    held = partial(train, run_dir=tmp_path, batch_policy="constant:16")
+    run_workers(2, held, ThreadScript(leaves={0: 2, 1: 2}))
+    assert WARNING not in caplog.text
+    resumed = partial(train, run_dir=tmp_path, resume=True)
+    run_workers(2, resumed, ThreadScript(kills={0: 4}, joins={2: 6}))
     assert caplog.text.count(WARNING) == 1
     assert "from 16 to 8" in caplog.text
     assert 'batch_policy="split:16"' in caplog.text
@@ -40,6 +31,7 @@ def test_it_appears_once_although_rank_0_is_replaced(caplog):
 @pytest.mark.parametrize(
     "options",
     [
+        {},
         {"batch_policy": "constant:16"},
         {"batch_policy": "capped:8"},
         {"scaling": shoal.scaling.Unscaled()},
@@ -47,21 +39,9 @@ def test_it_appears_once_although_rank_0_is_replaced(caplog):
     ],
 )
 @pytest.mark.fast_cases(1)
-def test_a_script_that_has_chosen_gets_none(options, caplog):
+def test_a_new_run_gets_none(options, caplog):
     run_workers(2, lambda world: train(world, **options), ThreadScript(kills={1: 1}))
     assert WARNING not in caplog.text
-
-
-def test_a_short_last_step_is_no_change(caplog):
-    run_workers(3, train)
-    assert WARNING not in caplog.text
-
-
-def test_a_resume_at_another_size_gets_it(tmp_path, caplog):
-    run_workers(2, lambda world: train(world, run_dir=tmp_path), ThreadScript(leaves={0: 2, 1: 2}))
-    assert WARNING not in caplog.text
-    train(run_dir=tmp_path, resume=True)
-    assert caplog.text.count(WARNING) == 1
 
 
 @pytest.mark.parametrize(
@@ -69,9 +49,7 @@ def test_a_resume_at_another_size_gets_it(tmp_path, caplog):
     [({}, {"max_steps": 60}, 1), ({2: 4}, {"max_steps": 60}, 0), ({}, {"max_samples": 480}, 0)],
 )
 @pytest.mark.fast_cases(1)
-def test_a_scaled_run_says_if_its_steps_cover_fewer_samples(
-    joins, length, warnings, monkeypatch, caplog
-):
+def test_a_scaled_run_says_if_its_steps_cover_fewer_samples(joins, length, warnings, caplog):
     def worker(world):
         model = classifier()
         with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), world=world) as fleet:
@@ -79,7 +57,6 @@ def test_a_scaled_run_says_if_its_steps_cover_fewer_samples(
                 fleet.backward(model(x).square().mean())
                 fleet.step()
 
-    impose(monkeypatch, scaling="auto")
     run_workers(2 + len(joins), worker, ThreadScript(kills={1: 2}, joins=joins))
     assert (
         caplog.text.count("248 samples instead of 480. Hold the batch with --batch-policy split:8")
@@ -88,58 +65,12 @@ def test_a_scaled_run_says_if_its_steps_cover_fewer_samples(
     assert caplog.text.count("samples instead of") == warnings
 
 
-@pytest.mark.processes
-@pytest.mark.release_check
-def test_a_range_gets_it_at_the_start_and_both_options_work(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
-    (tmp_path / "events.toml").write_text("[[event]]\nat_step = 5\nleave = 1\n")
-
-    def run(name, *options):
-        (tmp_path / name).mkdir()
-        code, log = launch(tmp_path / name, *options, tmp_path / "train.py")
-        assert code == 0, log
-        return " ".join(log.split()), tmp_path / name / "run"
-
-    log, steady = run("steady", "--workers=1:2")
-    assert log.count(WARNING) == 1
-    assert "between 4 and 8" in log
-    hold, scale = re.search(r"batch with (.*?), or scale the rate with (.*?)\.", log).groups()
-    resized = ["--workers=1:2", "--script", tmp_path / "events.toml"]
-
-    log, held = run("held", *resized, *hold.split())
-    assert "warning" not in log.lower()
-    expected = load_file(steady / "model.safetensors")["weight"]
-    assert load_file(held / "model.safetensors")["weight"].allclose(expected)
-
-    log, scaled = run("scaled", *resized, *scale.split())
-    assert "warning" not in log.lower()
-    steps = load_run(scaled).steps
-    assert set(zip(steps.workers, steps.lr, strict=True)) == {(2, 0.1), (1, 0.05)}
-
-
 def check_steps(session, batches, *, can_split=True, can_hold=True, is_launched=True, rank=0):
     session.epochs.source.reader.settings.is_prebatched = not (can_split and can_hold)
     session.executor.reducer.is_released = not can_hold
     check = BatchChangeCheck(session, is_launched=is_launched)
     for batch in batches:
         check(commit(session, batch, rank=rank))
-
-
-@pytest.mark.parametrize(
-    ("variables", "is_launched", "warnings"),
-    [
-        ({}, True, 1),
-        ({}, False, 0),
-        ({"MIN_WORKERS": "4"}, True, 0),
-        ({"MAX_WORKERS": ""}, True, 0),
-        ({"GROUP": "0"}, True, 0),
-    ],
-)
-def test_a_range_gets_it_before_any_change(variables, is_launched, warnings, monkeypatch, caplog):
-    for name, value in ({"MIN_WORKERS": "1", "MAX_WORKERS": "4"} | variables).items():
-        monkeypatch.setenv(f"SHOAL_{name}", value)
-    check_steps(make_session(), [10, 10], is_launched=is_launched)
-    assert len(caplog.messages) == caplog.text.count("between 5 and 20") == warnings
 
 
 @pytest.mark.parametrize(

@@ -184,11 +184,13 @@ def test_a_resume_keeps_the_first_batch_and_may_add_the_option(started_with, mon
 
 def test_an_earlier_releases_last_size_is_not_taken_for_the_reference():
     scaling = RateScaling(shoal.scaling.Dynamic(reference_batch=1))
-    scaling.load_state_dict({"name": "unscaled", "settings": {}, "state": None}, workers=1)
+    scaling.load_state_dict(
+        {"name": "unscaled", "settings": {}, "state": None}, workers=1, from_peer=False
+    )
     scaling.begin_step(4)
     scaling.commit_step(4, 1)
     scaling.takes_first_batch = True  # A later resume adds the option.
-    scaling.load_state_dict(scaling.state_dict(), workers=1)
+    scaling.load_state_dict(scaling.state_dict(), workers=1, from_peer=True)
     with pytest.raises(shoal.UsageError, match="--scaling auto:BATCH"):
         scaling.begin_step(32)
 

@@ -32,7 +32,8 @@ class SupervisorState:
         shard, replica_size: Which of how many parts of the model this worker holds.
         awaits_rank_zero: Whether a missing rank 0 will be replaced by a worker that starts with that rank.
         first_step: The ``workers``, ``global_batch`` and ``seed`` of the run's first step, if it is known.
-        chosen_sync: The settings that the run has chosen for ``--sync``, or None if it has yet to.
+        planned_workers: The size that the command asks for on all machines together.
+        chosen_sync: The settings that the run has chosen for its sync rule, or None if it has yet to.
     """
 
     version: int = 0
@@ -57,6 +58,7 @@ class SupervisorState:
     replica_size: int = 1
     awaits_rank_zero: bool = False
     first_step: dict[str, Any] | None = None
+    planned_workers: int = 0
     chosen_sync: dict[str, Any] | None = None
 
     @classmethod

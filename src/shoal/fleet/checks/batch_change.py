@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 
-from shoal._support.worker_env import worker_env
 from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.attempt import CommittedStep
@@ -18,8 +17,8 @@ _TOLERATED_SHARE = 0.02
 class BatchChangeCheck:
     """Runs after each step of a script that has no scaling rule of its own.
 
-    Without a rule, the rate does not follow the batch. With that of ``--scaling`` it does, but a run whose
-    length is in steps still trains fewer samples on fewer workers.
+    The rate follows the batch, but a run whose length is in steps trains fewer samples on fewer workers.
+    The rate does not follow in a run that began without the default rule, as with a held batch.
 
     Every worker notes that the warning is due, and the run's state carries that, so no joiner repeats it.
 
@@ -30,7 +29,6 @@ class BatchChangeCheck:
     def __init__(self, session: WorkerSession, *, is_launched: bool) -> None:
         self._session = session
         self._is_launched = is_launched
-        self._worker_range = worker_env.worker_range if is_launched else None
 
     def __call__(self, step: CommittedStep) -> None:
         session = self._session
@@ -40,19 +38,19 @@ class BatchChangeCheck:
             return
         if session.steps.are_local and session.rounds is not None and not session.rounds.reduces:
             return  # An update has one worker's batch, whatever the number of workers.
-        check = self._check_length if scaling.is_imposed else self._check_rate
+        is_scaled = scaling.is_imposed or scaling.is_default
+        check = self._check_length if is_scaled else self._check_rate
         if message := check(first_batch):
             scaling.has_reported_change = True
             if 0 in step.plan.membership.ranks:
                 _log.warning("%s", message)
 
     def _check_rate(self, first_batch: int) -> str:
-        change = self._describe_range()
-        if not change and (batch := self._session.executor.nominal_batch) != first_batch:
-            change = f"has changed from {first_batch} to {batch} with the workers"
-        return change and (
-            f"The global batch {change}, but the learning rate does not follow it, which can spoil the "
-            f"result. {self._advise(first_batch)}."
+        if (batch := self._session.executor.nominal_batch) == first_batch:
+            return ""
+        return (
+            f"The global batch has changed from {first_batch} to {batch}, but the learning rate does not "
+            f"follow it, which can spoil the result. {self._advise(first_batch)}."
         )
 
     def _check_length(self, first_batch: int) -> str:
@@ -82,16 +80,6 @@ class BatchChangeCheck:
             f"The run ends after {session.length.max_steps:,} steps, so at a global batch of {batch} it will "
             f"train {expected:,} samples instead of {planned:,}. {advice}."
         )
-
-    def _describe_range(self) -> str:
-        worker_range, self._worker_range = self._worker_range, None
-        source = self._session.epochs.source
-        if worker_range is None or source is None or worker_env.has_groups:
-            return ""
-        smallest, largest = map(source.batching.global_batch, worker_range)
-        if smallest == largest:
-            return ""
-        return f"changes with the workers, between {smallest} and {largest}"
 
     def _advise(self, first_batch: int) -> str:
         batch, scale = first_batch, "--scaling auto" if self._is_launched else "a rule as scaling="

@@ -2,7 +2,8 @@
 
 At another size, such a script builds its optimizer with another rate. The run keeps its own, which is right,
 since the batch policy or the scaling rule accounts for the workers. But shoal cannot replace a rate that the
-script's loop computes from its own variable, so that gets a warning.
+script's loop computes from its own variable, so the default rule gives way to it, and any other rule gets a
+warning.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class RateFromSizeCheck:
         assert scaling.first_step is not None
         own_rate, self._own_rate = self._own_rate, None
         expected_batch = (scaling.first_batch or 0) * self._workers / scaling.first_step.workers
+        if scaling.is_default and step.plan.global_batch == expected_batch:
+            scaling.drop_default()
         is_only_scaling = scaling.rule == Unscaled() and step.plan.global_batch == expected_batch
         if not is_only_scaling and 0 in step.plan.membership.ranks:
             first = scaling.first_step.workers

@@ -77,6 +77,7 @@ class LearningRates:
             :meth:`end_batches`, also after a ``break``.
         script: Where schedulers that the script did not register are looked for.
         imposed: Returns the current step's settings, in place of the script's.
+        hides_multiplier: Whether the script gets ``param_groups`` once the scaling rule changes the rate.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:
@@ -90,6 +91,7 @@ class LearningRates:
         self.clock: SchedulerClock | None = None
         self.pace: Pace | None = None
         self.imposed: Callable[[], Settings] | None = None
+        self.hides_multiplier = False
         self._own_rates: list[float] = []  # which the script goes on to see
         # Each is an epoch with a result of `capture`.
         self._after_batches: tuple[int, dict[str, Any]] | None = None
@@ -145,6 +147,8 @@ class LearningRates:
 
     def scale(self, factor: float, multiplier: float) -> list[float]:
         """Write a step's rates into the groups. Pass the result to :meth:`unscale` after the step."""
+        if self.hides_multiplier and multiplier != 1:
+            self._hand_over()
         # ReduceLROnPlateau leaves no mark, and must never read a scaled rate. Any scheduler must be
         # seen before its first step, so that its changes are known.
         if not self.finder.has_searched:
@@ -210,7 +214,7 @@ class LearningRates:
                     i,
                     _read(group),
                     shown,
-                    advise('pass scheduler="manual" to shoal.init.', "omit --scaling."),
+                    advise('pass scheduler="manual" to shoal.init.', "pass --scaling unscaled."),
                 )
 
     def ignore_reload(self, *_: object) -> None:

@@ -1,4 +1,4 @@
-"""Apply ``shoal run --scaling`` to a script that has not asked for it.
+"""Apply ``shoal run --scaling``, or its default, to a script that has not asked for it.
 
 The rule scales every optimizer that the script has given to shoal: those of ``shoal.init`` in the fleet's
 step, and through hooks those that the script steps itself, as in a GAN. The script never sees a scaled rate.
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 _STEP_HOOKS = Patch(
     "Hooks around `step` of the fleet's optimizers and of registered ones",
-    active="Under `shoal run --scaling`, until `fleet.close()`",
+    active="Under `--scaling` or its default, until `fleet.close()`",
     purpose="An update that the script makes itself gets the scaled rate too.",
 )
 
@@ -39,6 +39,7 @@ class ImposedScaling:
     """The rule of ``--scaling``.
 
     Args:
+        text: the option's value, or None for the default, which is ``auto``.
         own_rule: the script's. Its reference batch says what the script's rate is tuned for.
         optimizers: those that update the model.
 
@@ -46,10 +47,13 @@ class ImposedScaling:
         UsageError: The rule does not suit an optimizer.
     """
 
-    def __init__(self, text: str, own_rule: Rule[Any], optimizers: Sequence[Optimizer]) -> None:
-        self._text = text
+    def __init__(
+        self, text: str | None, own_rule: Rule[Any], optimizers: Sequence[Optimizer]
+    ) -> None:
+        self.is_default = text is None
+        self._text = text or "auto"
         self._optimizers = optimizers
-        name, given_batch = parse_scaling(text)
+        name, given_batch = parse_scaling(self._text)
         self._is_automatic = name == "auto"
         self._has_own_reference = given_batch is None and not isinstance(own_rule, Unscaled)
         self.reference_batch = own_rule.reference_batch if self._has_own_reference else given_batch
@@ -77,7 +81,7 @@ class ImposedScaling:
 
     def _check(self, optimizer: Optimizer) -> None:
         name = type(optimizer).__name__
-        if any(group.get("lr") is None for group in optimizer.param_groups):
+        if not (has_rates(optimizer) or self.is_default):
             raise UsageError(
                 f"--scaling {self._text} needs a learning rate, and {name} has none. Give it an lr, or "
                 "hold the batch with --batch-policy split:N instead."
@@ -91,7 +95,8 @@ class ImposedScaling:
     def attach(self, session: WorkerSession) -> None:
         """Connect the rule, which the session's executor has already, to the script's optimizers."""
         scaling = session.executor.scaling
-        scaling.is_imposed = True
+        scaling.is_imposed = not self.is_default
+        scaling.is_default = self.is_default
         if self.is_off:
             return
         scaling.takes_first_batch = self.reference_batch is None
@@ -106,6 +111,8 @@ class ImposedScaling:
         if step.start or session.steps.are_local or 0 not in step.plan.membership.ranks:
             return
         rule = session.executor.rule
+        if self.is_default and rule.reference_batch == step.plan.global_batch:
+            return
         text = (
             f"The rate follows the global batch by the rule {rule.name}, from a reference batch of "
             f"{rule.reference_batch}. The first step's batch is {step.plan.global_batch}."
@@ -117,7 +124,8 @@ class ImposedScaling:
         if isinstance(optimizer, Optimizer) and optimizer not in list_wrapped(self._optimizers):
             self._check(optimizer)
             self._optimizers = [*self._optimizers, optimizer]
-            self._scale_updates(session, optimizer)
+            if has_rates(optimizer):
+                self._scale_updates(session, optimizer)
 
     def _scale_updates(self, session: WorkerSession, optimizer: Optimizer) -> None:
         executor = session.executor
@@ -174,11 +182,15 @@ class _ScaledStep:
             else:
                 _log.warning(
                     "The script changed a learning rate after optimizer.step() had raised, while "
-                    "--scaling's factor was still in it. A rate that is computed from the last one now "
+                    "the scaling rule's factor was in it. A rate that is computed from the last one now "
                     "has that factor twice. Step the scheduler only after an update that succeeded."
                 )
         self._depth = 0
         self._rates = []
+
+
+def has_rates(optimizer: Optimizer) -> bool:
+    return all(group.get("lr") is not None for group in optimizer.param_groups)
 
 
 def is_sgd(optimizer: Optimizer) -> bool:

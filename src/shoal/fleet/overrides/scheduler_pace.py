@@ -1,4 +1,4 @@
-"""Under ``--scaling``, let a scheduler that the script steps after each update follow the samples.
+"""Under an imposed rule, let a scheduler that the script steps after each update follow the samples.
 
 The script has planned it for the run's first global batch. So ``scheduler.step()`` moves as far as the latest
 update has moved the :mod:`.reference_position`. At the first batch that is exactly one step, so an undisturbed
@@ -234,12 +234,15 @@ class SchedulerPace:
             return
         supervisor = session.world.supervisor_client
         can_shrink = supervisor is None or supervisor.state.min_workers < plan.membership.workers
-        can_resize = can_shrink or self._position.resized_in is not None
+        # Without the option, most runs are not meant to change their size.
+        can_resize = (
+            can_shrink and session.executor.scaling.is_imposed
+        ) or self._position.resized_in is not None
         source, first_batch = session.epochs.source, session.executor.scaling.first_batch
         if not (can_resize and source and first_batch and (lines := self._list_length_reads())):
             return
         hold = name_hold_option(session, source, first_batch, is_launched=True)
-        alternative = f", or replace --scaling with {hold}" if hold else ""
+        alternative = f", or hold the batch with {hold}" if hold else ""
         self._warn(
             "The learning rate changes inside an epoch, by a schedule that shoal cannot advance with the "
             f"samples. The script read len(loader) at {', '.join(lines)}, and a resize changes that length. "

@@ -11,7 +11,7 @@ from shoal._support.patches import Patch
 
 _STEP = Patch(
     "`step` of a scheduler's class",
-    active="Under `--scaling` or a sync rule, if the script steps such a scheduler itself",
+    active="Under `--scaling`, its default or a sync rule, if the script steps such a scheduler itself",
     purpose="The schedule follows the samples, and keeps its last rate once it has ended.",
 )
 

@@ -44,6 +44,7 @@ from shoal.fleet.state.wrapper_names import WrapperNames
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.rank_buffers import RankBuffers
+from shoal.scaling.unscaled import Unscaled
 
 logger = logging.getLogger(__name__)
 
@@ -769,7 +770,10 @@ class WorkerState:
                 f"The seed is {self.given_seed} here, but {progress.seed} in the run's state. Pass the "
                 "run's seed on all workers, or omit seed= to accept it."
             )
-        if not self.executor.scaling.is_imposed:
+        scaling = self.executor.scaling
+        if scaling.is_default:  # A run that has trained without it goes on so.
+            rule = Unscaled()
+        if not (scaling.is_imposed or state["rule"].get("is_default")):
             check_unchanged("scaling rule", rule.name, state["rule"]["name"])
             check_unchanged("scaling configuration", read_settings(rule), state["rule"]["settings"])
 

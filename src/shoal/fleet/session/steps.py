@@ -8,6 +8,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from shoal._support.callbacks import Callbacks
+from shoal.data.epoch_readers import NoDataReader
 from shoal.data.spans import Span
 from shoal.fleet.recorder import RunRecorder, describe
 from shoal.fleet.recovery.worker_state import WorkerState
@@ -84,6 +85,13 @@ class StepTracker:
         self.sampler_workers = 0
         self._length.follow_step(plan)
         self._recall_first_batch()
+        if (source := self._epochs.source) is not None and not self.are_local:
+            draws_own_batches = isinstance(source.reader, NoDataReader)
+            self._executor.scaling.plan_step(
+                plan.membership,
+                source.batching.global_batch,
+                is_batch_known=not draws_own_batches or source.batching.local_batch > 1,
+            )
         self._executor.begin(plan)
 
     def _recall_first_batch(self) -> None:

@@ -111,6 +111,7 @@ class WeightUpdate:
             noise = self._read_noise(attempt)
             scaling.state = scaling.rule.commit(factors.rule_state, attempt.at, noise)
         scaling.commit_step(nominal_batch, plan.membership.workers)
+        scaling.count_steps(1 + len(attempt.deferred), ends_update=not attempt.awaits_update)
         self._progress.commit(token=plan.membership.token, cursor=plan.stop)
         if (clock := self._optimizer.rates.clock) is not None:
             global_batch = plan.global_batch if steps_with_peers else None

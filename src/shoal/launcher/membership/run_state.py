@@ -79,7 +79,8 @@ class RunState:
         ever_committed: A worker has committed something, so the run's directory must be kept.
         fleet: Which of the fleets that the script creates in turn is the current one.
         first_step: The workers, the global batch and the seed of the current fleet's first step.
-        chosen_sync: The settings that it has chosen for ``--sync``, or None if it has yet to.
+        planned_workers: The size that this launch asks for on all machines together.
+        chosen_sync: The settings that it has chosen for its sync rule, or None if it has yet to.
         awaits_rank_zero: Workers that need a rank 0 wait for its replacement.
         final_step: The step after which a primary was allowed to run the final code.
         target_at_finish: The local workers with which a next fleet starts.
@@ -93,6 +94,7 @@ class RunState:
         self.ever_committed = False
         self.fleet = 0
         self.first_step: dict[str, Any] | None = None
+        self.planned_workers = 0
         self.chosen_sync: dict[str, Any] | None = None
         self.awaits_rank_zero = True
         self.final_step: int | None = None
@@ -101,8 +103,7 @@ class RunState:
     def forget_fleet(self) -> None:
         """Let the script's next fleet have a first step and sync settings of its own."""
         self.first_step = None
-        if self.chosen_sync:  # A run of 0.7 or earlier has chosen nothing, and keeps to that.
-            self.chosen_sync = None
+        self.chosen_sync = None
 
     def apply(self, transition: Transition) -> None:
         """Change the phase or the stage. The caller holds the registry's lock."""

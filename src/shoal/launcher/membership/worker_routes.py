@@ -199,6 +199,7 @@ class WorkerRoutes:
                 "awaits_rank_zero": self._table.state.awaits_rank_zero
                 and self._table.groups is None,
                 "first_step": self._table.state.first_step,
+                "planned_workers": self._table.state.planned_workers,
                 "chosen_sync": self._table.state.chosen_sync,
                 "patience_seconds": self._patience_seconds,
                 "replacement_seconds": self._barriers.replacement_seconds,
