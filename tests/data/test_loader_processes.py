@@ -19,6 +19,7 @@ import pytest
 import torch
 from torch.utils.data import get_worker_info
 
+import shoal
 from shoal.data import Draws, Order, sample_generator, share, step_span
 
 pytestmark = pytest.mark.processes
@@ -350,3 +351,30 @@ def test_other_start_methods(context: str) -> None:
             draws.fetch(0, 20)["noise"].tolist()
             == Draws(Recorded(20), seed=0).fetch(0, 20)["noise"].tolist()
         )
+
+
+class Stuck(torch.utils.data.Dataset):
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        if get_worker_info() is not None:
+            threading.Event().wait()
+        return torch.ones(1)
+
+
+class StuckStream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (Stuck()[index] for index in range(4))
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize("dataset", [Stuck(), StuckStream()], ids=["indexed", "stream"])
+def test_a_loaders_timeout_ends_the_wait_for_a_stuck_process(dataset):
+    loader = torch.utils.data.DataLoader(dataset, 2, num_workers=1, timeout=0.2)
+    model = torch.nn.Linear(1, 1)
+    with (
+        pytest.raises(RuntimeError, match=r"DataLoader timed out after 0\.2 seconds"),
+        shoal.init(model, torch.optim.SGD(model.parameters())) as fleet,
+    ):
+        next(iter(fleet.batches(loader)))

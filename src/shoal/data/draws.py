@@ -66,6 +66,7 @@ class Draws:
         pin_memory: Return batches in page-locked memory, except those that torch cannot pin.
         worker_init: DataLoader's ``worker_init_fn``.
         multiprocessing_context: ``"fork"``, ``"forkserver"`` or ``"spawn"``.
+        timeout_seconds: DataLoader's ``timeout``: the longest wait for a loader process, or 0 for no limit.
         restores: Restore the global random generators after each fetch.
 
     Raises:
@@ -94,6 +95,7 @@ class Draws:
         worker_init: Callable[[int], None] | None = None,
         multiprocessing_context: str | None = None,
         restores: bool = True,
+        timeout_seconds: float = 0.0,
     ) -> None:
         if num_workers < 0:
             raise UsageError(f"num_workers must be at least 0, got {num_workers}.")
@@ -122,6 +124,7 @@ class Draws:
                 pins=self._pins,
                 user_init=worker_init,
                 context=multiprocessing_context or _default_context(),
+                timeout_seconds=timeout_seconds,
             )
         self._closed = False
 
@@ -230,6 +233,7 @@ class _Prefetcher:
         pins: bool,
         user_init: Callable[[int], None] | None,
         context: str,
+        timeout_seconds: float,
         generator: torch.Generator | None = None,
     ) -> None:
         self.reader = reader
@@ -239,6 +243,7 @@ class _Prefetcher:
         self.pins = pins
         self.user_init = user_init
         self.context = context
+        self.timeout_seconds = timeout_seconds
         self.generator = generator
 
         if context not in multiprocessing.get_all_start_methods():
@@ -296,6 +301,7 @@ class _Prefetcher:
             sampler=self.feed,
             num_workers=self.processes,
             prefetch_factor=self.prefetch,
+            timeout=self.timeout_seconds,
             collate_fn=_PinnedAnswer if self.pins else _unchanged,
             pin_memory=self.pins,
             # Without a generator of its own it would draw from the training process's.

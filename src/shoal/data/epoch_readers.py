@@ -210,6 +210,7 @@ class DatasetReader(EpochReader):
                 restores=self._restores,
                 worker_init=settings.worker_init_fn,
                 multiprocessing_context=settings.multiprocessing_context,
+                timeout_seconds=settings.timeout_seconds,
             )
         except TypeError as error:
             raise UsageError(str(error)) from error

@@ -183,6 +183,7 @@ class LoaderSettings:
     wrapper: LoaderWrapper | None = None
     worker_init_fn: Callable[[int], None] | None = None
     multiprocessing_context: str | None = None
+    timeout_seconds: float = 0.0
 
     @property
     def persistent_workers(self) -> bool:
@@ -338,6 +339,7 @@ def _unpack(loader: Any) -> LoaderSettings:
         persistent_loader=loader if loader.persistent_workers else None,
         worker_init_fn=loader.worker_init_fn,
         multiprocessing_context=context and context.get_start_method(),
+        timeout_seconds=loader.timeout,
     )
     if batches is None and isinstance(sampler, BatchSampler):
         found = replace(found, sampler=sampler, samples_batches=True, indexes_lists=True)

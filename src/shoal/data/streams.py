@@ -200,6 +200,7 @@ def _make_loader(settings: LoaderSettings, seed: int, *, is_persistent: bool) ->
         batch_size=settings.batch_size or 1,
         num_workers=settings.num_workers,
         prefetch_factor=settings.prefetch_factor,
+        timeout=settings.timeout_seconds,
         collate_fn=_pack,
         generator=torch.Generator().manual_seed(seed),
         **loader_process_options(settings.multiprocessing_context, settings.worker_init_fn),

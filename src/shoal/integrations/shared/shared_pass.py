@@ -149,4 +149,5 @@ def select_batches[LoaderT: DataLoader[Any]](
         worker_init_fn=loader.worker_init_fn,
         multiprocessing_context=loader.multiprocessing_context,
         prefetch_factor=loader.prefetch_factor,
+        timeout=loader.timeout,
     )
