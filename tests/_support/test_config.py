@@ -1,8 +1,11 @@
 """TOML parsing and typed access."""
 
+import os
+from pathlib import Path
+
 import pytest
 
-from shoal._support.config import ConfigTable, parse_toml
+from shoal._support.config import ConfigTable, parse_toml, read_toml
 from shoal.errors import UsageError
 
 
@@ -14,6 +17,28 @@ from shoal.errors import UsageError
 def test_invalid_toml_names_the_source(text):
     with pytest.raises(UsageError, match=r"^spec: "):
         parse_toml(text, "spec")
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("a = 1\nb =\u00a02", "Replace the no-break space there."),
+        ("a = \u201cx\u201d", "Replace the left double quotation mark there."),
+        ("```toml\na = 1\n```", "Remove the code fence."),
+    ],
+)
+def test_pasted_text_is_named(text, advice):
+    with pytest.raises(UsageError, match=advice):
+        parse_toml(text, "spec")
+
+
+def test_a_huge_file_is_refused_unread(tmp_path):
+    (path := tmp_path / "events.toml").touch()
+    os.truncate(path, 8 << 30)
+    with pytest.raises(UsageError, match=r"events\.toml: has 8,192 MiB, and may have 4 MiB"):
+        read_toml(path, "a script")
+    with pytest.raises(UsageError, match="has over 4 MiB"):
+        read_toml(Path("/dev/zero"), "a script")
 
 
 def test_values_are_not_converted():

@@ -1,18 +1,25 @@
-"""Read users' TOML files and check the keys and types of their tables."""
+"""Read users' files within a size limit, and check the keys and types of their TOML tables."""
 
 from __future__ import annotations
 
 import contextlib
 import difflib
+import os
+import re
 import reprlib
 import tomllib
+import unicodedata
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from importlib.resources.abc import Traversable
+from pathlib import Path
 from typing import Any, cast
 
 from shoal.errors import UsageError
 
 MAX_DEPTH = 32
+MAX_SETTINGS_BYTES = 4 << 20
+MAX_DATA_BYTES = 256 << 20
+"""For tables, logs and recorded schedules."""
 _TYPE_NAMES: Mapping[type, str] = {
     int: "an integer",
     float: "a number",
@@ -40,19 +47,49 @@ def parse_toml(text: str, source: str) -> dict[str, object]:
     except RecursionError:
         raise too_deep from None
     except ValueError as error:  # also raised for integers with thousands of digits
-        raise UsageError(f"{source}: is not TOML ({error}).") from error
+        advice = _point_at_pasted_text(text, str(error))
+        raise UsageError(f"{source}: is not TOML ({error}).{advice}") from error
     if _exceeds_depth(document, MAX_DEPTH):
         raise too_deep
     return document
 
 
-def read_utf8(path: Traversable, what: str) -> str:
+def _point_at_pasted_text(text: str, message: str) -> str:
+    """Name what a web page or a word processor has left on the line of an error, which may be invisible."""
+    match = re.search(r"at line (\d+), column (\d+)", message)
+    if match is None:
+        return ""
+    line = text.split("\n")[int(match[1]) - 1]
+    if line.lstrip().startswith("```"):
+        return " Remove the code fence."
+    character = line[int(match[2]) - 1 :][:1]
+    if character.isascii():
+        return ""
+    return f" Replace the {unicodedata.name(character, 'character').lower()} there."
+
+
+def check_size(path: Path, limit_bytes: int = MAX_SETTINGS_BYTES) -> Path:
+    """Return the path, or raise a ``UsageError`` naming it if its file is too large to parse in memory."""
+    if os.path.isfile(path) and (size_bytes := path.stat().st_size) > limit_bytes:
+        raise UsageError(
+            f"{path}: has {size_bytes / 2**20:,.0f} MiB, and may have {limit_bytes >> 20} MiB. "
+            "Check that it is the right file, or shorten it."
+        )
+    return path
+
+
+def read_utf8(path: Traversable, what: str, limit_bytes: int = MAX_SETTINGS_BYTES) -> str:
     """Read a UTF-8 file without its byte order mark, or raise a ``UsageError`` naming the path."""
+    if isinstance(path, Path):
+        check_size(path, limit_bytes)
     try:
-        data = path.read_bytes()
+        with path.open("rb") as file:
+            data = file.read(limit_bytes + 1)
     except OSError as error:
         reason = error.strerror or type(error).__name__
         raise UsageError(f"{path}: cannot be read ({reason}). Pass the path of {what}.") from error
+    if len(data) > limit_bytes:  # A pipe or a device has no size.
+        raise UsageError(f"{path}: has over {limit_bytes >> 20} MiB. Pass the path of {what}.")
     try:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:

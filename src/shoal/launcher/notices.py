@@ -11,6 +11,7 @@ from pathlib import Path
 
 COMMAND_INTERVAL_SECONDS = 1.0
 COMMAND_TIMEOUT_SECONDS = 10.0
+_MAX_NOTICE_BYTES = 1 << 16
 SCRIPT_POLL_SECONDS = 1.0
 
 
@@ -69,8 +70,9 @@ class PreemptionNotices:
     def _read_file(self) -> tuple[tuple[int, int] | None, list[str] | None]:
         stamp = self._read_stamp()
         if self._path is not None and stamp not in (None, self._seen):
-            with contextlib.suppress(OSError):
-                return stamp, self._path.read_text("utf-8-sig", errors="replace").split()
+            with contextlib.suppress(OSError), self._path.open("rb") as file:
+                text = file.read(_MAX_NOTICE_BYTES).decode("utf-8-sig", errors="replace")
+                return stamp, text.split()
         return self._seen, None
 
     def _watch_command(self) -> None:

@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from shoal._support.config import read_utf8
 from shoal._support.fs import atomic_write
 from shoal._support.history import read_series
 from shoal._support.journal import read_batches
@@ -306,8 +307,10 @@ def read_token(path: Path | None) -> str:
                 "pass it as --token-file."
             )
         return _check_header_safe(token, TOKEN_VARIABLE)
-    with explain_os_error(f"--token-file {path}: cannot be read", "Pass the run's control.json."):
-        text = path.read_text(errors="replace").strip()
+    try:
+        text = read_utf8(path, "the run's control.json").strip()
+    except UsageError as error:
+        raise UsageError(f"--token-file {error}") from None
     if text.startswith("{"):
         try:
             text = str(json.loads(text)["token"])

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from shoal._support.config import read_utf8
+from shoal._support.config import MAX_DATA_BYTES, read_utf8
 from shoal.errors import UsageError
 
 Settings = list[dict[str, float]]
@@ -87,7 +87,7 @@ class RecordedSchedule:
 
     @classmethod
     def read(cls, path: Path) -> RecordedSchedule:
-        text = read_utf8(path, "the schedule.json of `shoal advise`")
+        text = read_utf8(path, "the schedule.json of `shoal advise`", MAX_DATA_BYTES)
         try:
             return cls.from_dict(json.loads(text))
         except (ValueError, RecursionError) as error:

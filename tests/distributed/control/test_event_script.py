@@ -59,6 +59,7 @@ def test_worker_counts():
     [
         ("[[event]\nat_step = 1", r"S: is not TOML .*line 1"),
         ("[[event]]\nat_step = 1\njoin = 1\n[[event]]\nat_step = x", r"S: is not TOML .*line 5"),
+        ('[[event]]\nat_step = 1\nkill = 1\nname = ""', r"S: event 1: name must be a worker's"),
         ("workers = 2", r"S: Unknown key 'workers'"),
         ("event = 3", r"S: event must be a list"),
         (

@@ -33,6 +33,29 @@ def test_spreadsheet_table(load):
     assert "2 lines above" in notes and "line 7" in notes
 
 
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ("sgd.,16,50,0.1", r"line 3: the curve 'sgd\.' is almost 'sgd'"),
+        ("\uff53\uff47\uff44,16,50,0.1", "line 3: the curve .* is almost 'sgd'"),
+        ("sgd,8,50,about 0.2", r"line 3: lr is 'about 0\.2'"),
+    ],
+)
+def test_a_tables_typing_error_is_refused(load, row, message):
+    with pytest.raises(UsageError, match=message):
+        load({"t.csv": f"curve,global_batch,steps,lr\nsgd,8,90,0.1\n{row}\n"})
+
+
+@pytest.mark.parametrize("name", ["t.csv", "trials.csv"])
+def test_a_huge_table_is_refused_unread(tmp_path, name):
+    (tmp_path / "evaluations.csv").write_text("global_batch,trial,step,val/loss\n8,0,1,1\n")
+    (path := tmp_path / name).write_text("global_batch,steps\n" + "8,90\n" * 50)
+    with path.open("r+") as file:
+        file.truncate(8 << 30)
+    with pytest.raises(UsageError, match=f"{name}: has 8,192 MiB, and may have 256 MiB"):
+        import_results(path if name == "t.csv" else tmp_path, tmp_path / "out")
+
+
 def test_fastest_setting_counts(load):
     rows, notes = load({"t.csv": "global_batch,steps,lr,who\n8,90,.1,a\n8,50,.2,b\n16,30,.4,c\n"})
     assert [(r.steps, r.lr) for r in rows] == [(50, 0.2), (30, 0.4)]

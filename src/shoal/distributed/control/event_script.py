@@ -18,6 +18,7 @@ as the minimum of ``--workers`` requires.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,6 +61,8 @@ class ScriptedEvent:
             self.action not in ("leave", "kill", "hang") or self.count != 1
         ):
             raise UsageError("name requires leave = 1, kill = 1 or hang = 1.")
+        if self.name is not None and not re.fullmatch(r"[wx][0-9]+", self.name):
+            raise UsageError(f'name must be a worker\'s, such as "w0" or "x2", got {self.name!r}.')
 
     def is_due(self, step: float, samples: float) -> bool:
         """Return whether the fleet has reached the trigger."""

@@ -35,6 +35,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from shoal._support.config import MAX_DATA_BYTES, check_size
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
 from shoal.study.storage import store
@@ -43,7 +44,6 @@ from shoal.study.storage.store import Connection, sql_identifier, sql_list, sql_
 COMPLETE, INFEASIBLE, INCOMPLETE = "COMPLETE", "INFEASIBLE", "INCOMPLETE"
 STATUSES = (COMPLETE, INFEASIBLE, INCOMPLETE)
 EXTENSION_KEY = "_shoal"
-_MAX_JSON_BYTES = 256 << 20
 
 _PARAMETERS: dict[str, str] = {
     "learning_rate": "lr",
@@ -130,7 +130,7 @@ def _search_folder(root: Path, path: Path, problems: list[ImportProblem]) -> Sea
         problems.append(ImportProblem(str(path / "study.json"), reason))
 
     try:
-        content = json.loads(check_json_size(path / "study.json").read_bytes())
+        content = json.loads(check_size(path / "study.json", MAX_DATA_BYTES).read_bytes())
         if not isinstance(content, dict):
             raise ValueError(f"holds a {type(content).__name__}")
     except (OSError, ValueError, RecursionError) as error:
@@ -173,15 +173,6 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, OSError):
         return error.strerror or type(error).__name__
     return str(error)
-
-
-def check_json_size(path: Path) -> Path:
-    """Return the path, or raise ``UsageError`` if parsing the file could exhaust the memory."""
-    if path.is_file() and (size := path.stat().st_size) > _MAX_JSON_BYTES:
-        raise UsageError(
-            f"has {size / 2**20:,.0f} MiB, and a JSON file may have {_MAX_JSON_BYTES >> 20} MiB"
-        )
-    return path
 
 
 def _trial_ids(path: Path, problems: list[ImportProblem]) -> list[int]:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import duckdb
 
+from shoal._support.config import MAX_DATA_BYTES, check_size
 from shoal._support.processes import die_with_parent
 from shoal.study.storage import archive, store
 from shoal.study.storage.archive import ImportProblem
@@ -93,9 +94,9 @@ class ShardImporter:
 
         file = path / "metadata.json"
         try:
-            row = archive.read_metadata(archive.check_json_size(file).read_bytes(), trial, warn)
+            row = archive.read_metadata(check_size(file, MAX_DATA_BYTES).read_bytes(), trial, warn)
             file = path / "measurements.csv"
-            header, body = split_header(file.read_bytes(), warn)
+            header, body = split_header(check_size(file, MAX_DATA_BYTES).read_bytes(), warn)
             file = path / "bounds.csv"
             bounds = _read_bounds(file, warn) if row["extra"] else []
             return _ParsedTrial(path, row, header, body, bounds)

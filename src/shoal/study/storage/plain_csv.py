@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from shoal._support.config import MAX_DATA_BYTES, check_size
 from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
 from shoal.study.storage import archive, csv_rows, store
@@ -314,6 +315,7 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
     """Index a small file by (study, curve, global_batch, repeat[, trial])."""
     if not path.exists():
         return {}
+    check_size(path, MAX_DATA_BYTES)
     found: dict[tuple, dict[str, str]] = {}
     form = csv_rows.detect_format(
         path, ("global_batch", "trial") if with_trial else ("global_batch",), _OPTIONAL["others"]

@@ -13,9 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from shoal._support.config import ConfigTable, error_context, read_utf8
+from shoal._support.config import MAX_DATA_BYTES, ConfigTable, check_size, error_context, read_utf8
 from shoal.errors import UsageError
-from shoal.study.storage.archive import check_json_size
 from shoal.study.storage.csv_rows import detect_format, is_total_row, read_rows
 
 Row = tuple[str, dict[str, str]]
@@ -39,7 +38,7 @@ class RunLog:
 
 def read_table(path: Path, known: Sequence[str], notes: list[str]) -> Iterator[Row]:
     """Yield the non-empty cells of a CSV file's rows. ``known`` names identify the header."""
-    form = detect_format(path, (), known)
+    form = detect_format(check_size(path, MAX_DATA_BYTES), (), known)
     names = [name or f"column {i}" for i, name in enumerate(form.columns, start=1)]
     if len(set(names)) < len(names):
         raise UsageError(f"{path}: the header repeats {max(names, key=names.count)!r}. Rename one.")
@@ -103,7 +102,9 @@ def read_runs(source: Path, known: Sequence[str], notes: list[str]) -> list[RunL
 
 def _read_yaml_values(path: Path) -> dict[str, str]:
     """Read top-level scalars. A YAML parser would refuse the Python tags that Lightning writes."""
-    text = path.read_text(encoding="utf-8-sig", errors="replace") if path.is_file() else ""
+    if not path.is_file():
+        return {}
+    text = check_size(path, MAX_DATA_BYTES).read_text(encoding="utf-8-sig", errors="replace")
     return dict(re.findall(r"(?m)^([\w./-]+): +['\"]?(.+?)['\"]?$", text))
 
 
@@ -136,13 +137,9 @@ def _find_trainer_states(source: Path) -> dict[Path, Path]:
 
 
 def _read_trainer_state(path: Path, name: str, notes: list[str]) -> RunLog:
-    try:
-        check_json_size(path)
-    except UsageError as error:
-        raise UsageError(f"{path}: {error}. Import its evaluations as a CSV file.") from None
     with error_context(path):
         try:
-            state = ConfigTable(json.loads(read_utf8(path, _TRAINER_STATE)))
+            state = ConfigTable(json.loads(read_utf8(path, _TRAINER_STATE, MAX_DATA_BYTES)))
         except UsageError:
             raise
         except (ValueError, RecursionError) as error:
@@ -205,7 +202,8 @@ def _read_mlflow_files(source: Path) -> Iterator[tuple[str, RunLog]]:
             continue
         rows: list[Row] = []
         for key, file in _list_files(run / "metrics"):
-            for number, line in enumerate(read_utf8(file, "a metric").splitlines(), start=1):
+            lines = read_utf8(file, "a metric", MAX_DATA_BYTES).splitlines()
+            for number, line in enumerate(lines, start=1):
                 if len(words := line.split()) >= 3:
                     rows.append((f"{file}, line {number}", {"step": words[2], key: words[1]}))
                 elif words:

@@ -7,6 +7,7 @@ import math
 import re
 import reprlib
 import tempfile
+import unicodedata
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -104,6 +105,8 @@ def import_results(
     ):
         mapping["step"] = "epoch"
     rows, chosen = _rename_columns(rows, mapping, given, notes)
+    for name in ("study", "curve"):
+        _check_spellings(rows, name)
     doubted = [
         log.name
         for log in logs
@@ -317,13 +320,26 @@ def _rename_columns(
     renamed: list[Row] = []
     for where, cells in rows:
         own = {name: cells[theirs] for name, theirs in chosen.items() if theirs in cells}
-        for name in ("lr", "momentum") if is_table else ("lr", "momentum", "global_batch"):
+        # A log's settings can be words such as "auto". A table's rows would merge without theirs.
+        for name in () if is_table else ("lr", "momentum", "global_batch"):
             if name in own and not _NUMBER_LIKE.match(own[name]):
                 notes.append(f"ignored the {name} {own.pop(name)[:60]!r}, which is not a number")
         for run in _list_run_names(cells, mapping):
             own |= settings.get(run, {})
         renamed.append((where, own))
     return renamed, chosen
+
+
+def _check_spellings(rows: Sequence[Row], column: str) -> None:
+    """Refuse two names that differ as by a typing error, which would split their rows."""
+    spellings: dict[str, str] = {}
+    for name, where in {cells[column]: at for at, cells in rows if column in cells}.items():
+        folded = fold_name(unicodedata.normalize("NFKC", name)).strip(".,;:")
+        if (first := spellings.setdefault(folded, name)) != name:
+            raise UsageError(
+                f"{where}: the {column} {name!r} is almost {first!r}. Spell them alike, or give "
+                "them distinct names."
+            )
 
 
 def _skip_runs_without_batch(rows: Sequence[Row], notes: list[str]) -> list[Row]:
