@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from shoal._support import file_events
 from shoal._support.file_events import Action, Change
+from shoal._support.masking import mask_secrets
 
 STORE = ".created"
 _MAX_CONFIGURATION_BYTES = 1 << 16
@@ -33,7 +34,8 @@ class ScriptPoint(NamedTuple):
 
 def digest_arguments(arguments: Sequence[str]) -> str:
     """Identify a command. A small file that an argument names, such as a configuration, is a part of it."""
-    digest = hashlib.sha256(repr(list(arguments)).encode())
+    arguments = mask_secrets(list(arguments))  # With a renewed token, it is the same command.
+    digest = hashlib.sha256(repr(arguments).encode())
     for argument in arguments:
         path = Path(argument.rpartition("=")[2])
         with contextlib.suppress(OSError, ValueError):

@@ -14,6 +14,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.console import echo
+from shoal._support.masking import hiding_in_output
 from shoal._support.processes import release_descriptors
 from shoal.errors import ShoalError, UsageError
 
@@ -93,9 +94,14 @@ def build_command(names: tuple[str, ...] = SUBCOMMANDS) -> Any:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code. ``arguments`` defaults to ``sys.argv[1:]``."""
+    argv = list(sys.argv[1:] if arguments is None else arguments)
+    with hiding_in_output(argv):
+        return _run_command(argv)
+
+
+def _run_command(argv: list[str]) -> int:
     import typer
 
-    argv = list(sys.argv[1:] if arguments is None else arguments)
     # Only the general help and the suggestions for a mistyped command need all of them.
     chosen = tuple(name for name in argv[:1] if name in SUBCOMMANDS)
     command = build_command(chosen or SUBCOMMANDS)

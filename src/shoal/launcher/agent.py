@@ -18,6 +18,7 @@ from typing import Any
 
 from shoal._support.history import GENERATION_KEY, read_generation
 from shoal._support.journal import Journal, decode
+from shoal._support.masking import mask_secrets
 from shoal._support.processes import SCHEDULER_SIGNALS
 from shoal._support.progress import ProgressClock
 from shoal._support.thinning import count_merged
@@ -634,7 +635,7 @@ class NodeAgent:
             options += ["--replica-size", str(config.replica_size)]
             workers += -workers % config.replica_size
         script = ["-m", config.module] if config.module else [str(config.train_script)]
-        options += ["--workers", str(workers), *script, *config.arguments]
+        options += ["--workers", str(workers), *script, *mask_secrets(config.arguments)]
         return (
             f"This machine has the checkpoint {max(written)}. If the first machine is gone, resume "
             "on the machine with the newest checkpoint, and --join it from the others with an empty "

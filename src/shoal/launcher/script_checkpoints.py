@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from shoal._support.masking import mask_secrets
 from shoal.errors import UsageError
 from shoal.launcher.checkpoint_ownership import CheckpointOwnership, needs_claims
 from shoal.launcher.resume_arguments import (
@@ -91,7 +92,7 @@ class ScriptCheckpoints:
             arguments = ()
             how = f"at step 0, because no checkpoint of this run matches {self._options.pattern}"
         elif arguments := fill_arguments(self._options.arguments or "", self.resumed):
-            how = f"with {shlex.join(arguments)}"
+            how = f"with {shlex.join(mask_secrets(arguments))}"
         elif self.resumed is not None:
             how = f"with the same arguments. The newest checkpoint is {self.resumed.path}"
         else:

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from shoal._support.history import read_series
 from shoal._support.journal import read
+from shoal._support.masking import mask_secrets
 from shoal._support.thinning import count_merged, get_first
 from shoal.check.doctor.run_config import configuration
 from shoal.errors import UsageError
@@ -128,7 +129,7 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     notes += _note_incomplete([path, *sorted(directory.glob("metrics/*.jsonl"))])
     read_events = read_series if thinned else read
     events = read_events(path) if path.exists() else []
-    config = configuration(config, events)
+    config = mask_secrets(configuration(config, events))  # Earlier releases stored them.
     read_workers = partial(read_metrics, directory, may_thin=thinned)
     rows, _ = merge_workers(read_workers())
     lineage = select_committed(rows, events)

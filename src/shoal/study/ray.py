@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from shoal._support.masking import SECRETS_VARIABLE
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.ray.cluster import connect, parse_resources
@@ -58,6 +60,8 @@ def run_study_on_ray(
             if pool.capacity == 0:
                 logger.warning("Waiting for free resources on the Ray cluster.")
             spec = begin(directory, spec, confirm_seeds=confirm_seeds, device=device)
+            if secrets := os.environ.get(SECRETS_VARIABLE):
+                environment[SECRETS_VARIABLE] = secrets
             if spec.script and not cluster.ships_code:  # The trials run in the user's directory.
                 originals = after_runners.enter_context(keeping_originals(cluster.directory))
                 environment[SHARED_ORIGINALS_VARIABLE] = str(originals)

@@ -7,13 +7,14 @@ import os
 import signal
 import uuid
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import torch
 
+from shoal._support.masking import mask_secrets, share_secrets
 from shoal.errors import UsageError
 from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS
 from shoal.study.directory import FORMAT, StudyDirectory
@@ -103,6 +104,7 @@ def begin(
     """
     if confirm_seeds < 0:
         raise UsageError(f"confirm_seeds must be 0 or more, got {confirm_seeds}.")
+    spec = _remove_secrets(directory, spec)
     # This loads and validates the workload before anything is written.
     if directory.begin(_describe_study(directory, spec, confirm_seeds, device)):
         return spec
@@ -122,6 +124,21 @@ def begin(
         f"{directory.path} holds another study ({lines}). Choose another directory, or use the "
         "original spec."
     )
+
+
+def _remove_secrets(directory: StudyDirectory, spec: StudySpec) -> StudySpec:
+    """Return the spec to store. Its runners get the secrets through their environment."""
+    masked = mask_secrets(spec.workload_parameters)
+    if masked == spec.workload_parameters:
+        return spec
+    share_secrets(spec.workload_parameters)
+    if (directory.path / "study.json").exists():
+        _, stored = open_study(directory.path)
+        if stored.workload_parameters == spec.workload_parameters:
+            return (
+                spec  # An earlier release has stored them, and they are in its trials' addresses.
+            )
+    return replace(spec, workload_parameters=masked)
 
 
 def _describe_study(

@@ -7,11 +7,12 @@ import hashlib
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from shoal._support.config import ConfigTable
+from shoal._support.masking import mask_secrets, unmask_secrets
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher.worker import module_main
@@ -50,14 +51,22 @@ class ScriptCommand:
 
     @property
     def words(self) -> list[str]:
-        """The end of a ``shoal run`` command."""
-        return [*self.options, self.path, *self.arguments]
+        """The end of a ``shoal run`` command, without secrets."""
+        return [*self.options, self.path, *mask_secrets(self.arguments)]
 
     @property
     def worker_command(self) -> tuple[str, ...]:
         """The file that a worker runs, and its arguments."""
         runner = [module_main.__file__] if self.is_module else []
         return (*runner, self.path, *self.arguments)
+
+    def with_secrets(self) -> ScriptCommand:
+        """Return the command to run, of a study that has stored it without its secrets."""
+        return replace(self, arguments=unmask_secrets(self.arguments))
+
+    def has_arguments_of(self, other: ScriptCommand) -> bool:
+        """Return whether the arguments are equal, apart from secrets."""
+        return mask_secrets(self.arguments) == mask_secrets(other.arguments)
 
     def find_file(self) -> Path:
         """Return the script's file, or the module's. Raise ``UsageError`` if there is no such module."""

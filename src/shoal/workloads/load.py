@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from shoal._support.config import suggest
+from shoal._support.masking import mask_secrets, unmask_secrets
 from shoal._support.user_code import load_callable, wrap_user_errors
 from shoal.errors import UsageError
 from shoal.workloads.registry import REGISTRY
@@ -32,7 +33,7 @@ def load_workload(
     Raises:
         UsageError: The reference or arguments are invalid, or the result is not a ``Workload``.
     """
-    given = dict(parameters or {})
+    given = unmask_secrets(dict(parameters or {}))
     if ":" in reference:
         factory = load_callable(reference, base, "workload")
     elif reference in REGISTRY:
@@ -52,7 +53,7 @@ def load_workload(
     except TypeError as error:
         takes = ", ".join(taken) or "nothing"
         raise UsageError(
-            f"Invalid workload_parameters {given}: {reference} takes {takes} ({error})."
+            f"Invalid workload_parameters {mask_secrets(given)}: {reference} takes {takes} ({error})."
         ) from error
     with wrap_user_errors(f"workload {reference!r}"):
         workload = factory(**given)

@@ -10,6 +10,7 @@ from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_only
 
+from shoal._support.masking import list_secrets
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
@@ -109,7 +110,9 @@ class TrainerState:
             checkpoint.pop(key, None)
         for key in self._list_hyperparameters():  # Others may be whole modules or data sets.
             items = checkpoint.get(key, {}).items()
-            checkpoint[key] = {k: v for k, v in items if type(v) in (bool, int, float, str)}
+            plain = {k: v for k, v in items if type(v) in (bool, int, float, str)}
+            # A worker that loads this keeps its own value of what is left out.
+            checkpoint[key] = {k: v for k, v in plain.items() if not list_secrets({k: v})}
         return pack(checkpoint, weights())
 
     def load_checkpoint(self, saved: Any) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain
 
+from shoal._support.masking import mask_secrets
 from shoal._support.worker_env import ADAPT_VARIABLE, COMMAND_VARIABLE, worker_env
 
 # Restart mode refuses these, and cannot resume an adapter's run.
@@ -56,7 +57,9 @@ class RunCommand:
 
     def _format(self, added: Sequence[str], omitted: Collection[str]) -> str:
         kept = [option for option in self.options if option[0].partition("=")[0] not in omitted]
-        return shlex.join(["shoal", "run", *chain(*kept), *added, *self.program])
+        # One by one, since shoal's own `--tls-key` names a file.
+        options = map(mask_secrets, [*chain(*kept), *added])
+        return shlex.join(["shoal", "run", *options, *mask_secrets(self.program)])
 
 
 def build_variables(framework: str | None, command: RunCommand) -> dict[str, str]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from shoal._support.fs import atomic_write, read_tail
 from shoal._support.history import BoundedJournal
+from shoal._support.masking import hide_secrets, mask_secrets
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership.records import WorkerRecord
@@ -32,6 +33,9 @@ from shoal.launcher.rundir import explain_os_error, log_file, remove_all_but_log
 from shoal.launcher.worker.exit_line import EXIT_LINE
 
 MAX_BUFFERED_ROWS = 10_000
+# The fields of events that can hold secrets.
+_SETTINGS_FIELDS = ("arguments", "resume_options", "config")
+_MESSAGE_FIELDS = ("text", "error")
 
 
 class RunOutputs:
@@ -84,6 +88,8 @@ class RunOutputs:
         """Append an event to the journal, and print it if the user needs to see it."""
         self.check_lease()
         row = {"kind": kind, "time": time.time(), **fields}
+        row |= {name: mask_secrets(row[name]) for name in _SETTINGS_FIELDS if name in row}
+        row |= {name: hide_secrets(str(row[name])) for name in _MESSAGE_FIELDS if row.get(name)}
         self._journal.append(row)
         if kind == "start" and not self.config.takeover:
             self._announce()
@@ -148,7 +154,7 @@ class RunOutputs:
         if config.groups is not None:
             document["groups"] = config.groups
         try:
-            atomic_write(self._run_dir / "run.json", summary.to_json(document) + "\n")
+            atomic_write(self._run_dir / "run.json", summary.to_json(mask_secrets(document)) + "\n")
         except OSError as error:
             self._warn_once("run.json cannot be written", error)
 

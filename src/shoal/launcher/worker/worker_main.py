@@ -22,6 +22,7 @@ from shoal._support import loader_signals, private_names
 from shoal._support.created_files import record_created_files
 from shoal._support.heap import list_instances
 from shoal._support.import_watch import after_import
+from shoal._support.masking import hide_in_output, hide_secrets
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent, set_exit_code
 from shoal._support.saved_files import SavedFiles, watch_saves
@@ -365,10 +366,12 @@ def end_output(code: int, message: str = "") -> int:
 
 def main(script: str, arguments: list[str]) -> int:
     """Run the script and return the exit code. ``SystemExit`` propagates."""
+    hide_in_output(arguments)
     prepare()
     protect_run_files()  # A fork server runs the script's imports, which may write files too.
     late = LateImports()
     preload_and_fork([script, *arguments], late)
+    hide_in_output(arguments)  # A fork has its own variables.
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
     watch_for_trainers()  # A server that takes every command had no variables.
     adapt_guard = create_adapt_guard()
@@ -402,7 +405,7 @@ def main(script: str, arguments: list[str]) -> int:
             trace = strip_launcher_frames(error.__traceback__)
             text = "".join(traceback.format_exception(type(error), error, trace))
             sys.stderr.write(text)
-            _link.report_error(text)
+            _link.report_error(hide_secrets(text))
             is_unedited = _link.is_restart_mode or worker_env.is_adapted
             if is_unedited or not lacks_process_group(error):
                 return end_output(1)

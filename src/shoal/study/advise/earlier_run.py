@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support.journal import read
+from shoal._support.masking import mask_secrets
 from shoal.errors import UsageError
 from shoal.launcher.outputs.summary import list_reports
 from shoal.report.run import StepColumns, load_run
@@ -24,7 +25,7 @@ def read_run(directory: Path, script: ScriptCommand) -> tuple[StepColumns, dict[
     command: Any = run.config.get("command", [])
     logs = [directory / "events.jsonl", *sorted(directory.glob("logged/*.jsonl"))]
     rows: list[Any] = [row for log in logs if log.exists() for row in read(log)]
-    path, *arguments = script.worker_command
+    path, *arguments = mask_secrets(script.worker_command)
     digest = hashlib.sha256(script.find_file().read_bytes()).hexdigest()
     adapted = {row["overrides"].get("adapt") for row in rows if "overrides" in row}
     faults = {

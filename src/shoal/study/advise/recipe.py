@@ -11,6 +11,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+from shoal._support.masking import mask_secrets
 from shoal._support.user_code import relocate_reference
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
@@ -152,7 +153,7 @@ def describe_training(
     """Return the recipe keys for a curve's workload and optimizer."""
     return {
         "workload": relocate_reference(str(spec.workload), spec.base),
-        "workload_parameters": spec.workload_parameters,
+        "workload_parameters": mask_secrets(spec.workload_parameters),
         "local_batch": local_batch,
         "drop_last": True,
         "optimizer": _build_optimizer_table(spec.curves[curve], settings),
@@ -249,7 +250,7 @@ def follow_advice(
         raise UsageError(
             f"{study} is a study of {studied}. Run that, or a study of {given_program}."
         )
-    if script.fingerprint() != spec.fingerprint or command.arguments != script.arguments:
+    if script.fingerprint() != spec.fingerprint or not command.has_arguments_of(script.command):
         _log.warning(
             "The script or its arguments differ from the study's (%s), so the advice may not hold.",
             " ".join(script.command.words),

@@ -18,6 +18,7 @@ import numpy as np
 
 from shoal._support.format import format_duration
 from shoal._support.journal import Journal, read
+from shoal._support.masking import mask_secrets
 from shoal.distributed.control.metric_names import name_metric
 from shoal.errors import ResumableStop, UsageError
 from shoal.report.run import find_run
@@ -321,7 +322,7 @@ def _check_kept_runs(
 ) -> None:
     """Set the kept runs aside if the same command now starts differently, as after a changed config."""
     journal, file = directory / "runs.jsonl", directory / "starts.jsonl"
-    command = [script.fingerprint(), script.path, *script.arguments]
+    command = [script.fingerprint(), script.path, *mask_secrets(script.arguments)]
     keys = ("global_batch", "samples", "steps", "gradient_bytes", "first_loss")
     start = [*(facts[key] or 0 for key in keys), *facts["base_lrs"], *facts["default_lrs"]]
     rows: list[Any] = read(file) if file.exists() else []

@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from shoal._support.masking import hide_in_output, hide_secrets
 from shoal._support.processes import die_with_parent
 from shoal.engines.autotuning import EngineChoice, autotune, describe_platform, revalidate
 from shoal.engines.contract import Engine
@@ -336,8 +337,9 @@ def _write_stderr(text: str) -> None:
     """Write to stderr, ignoring errors: the log is on the study's disk, which may be full."""
     # Buffered output would fail again at exit and change the exit code.
     with contextlib.suppress(OSError):
-        os.write(2, f"shoal study: {text}\n".encode())
+        os.write(2, f"shoal study: {hide_secrets(text)}\n".encode())
 
 
 if __name__ == "__main__":
+    hide_in_output(())
     sys.exit(main())

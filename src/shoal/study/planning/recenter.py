@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
+from shoal._support.masking import mask_secrets
 from shoal._support.user_code import relocate_reference
 from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import SpaceProposal, recenter
@@ -64,6 +65,7 @@ def as_toml(spec: StudySpec, folder: Path = Path()) -> str:
     facts["workload"] = relocate_reference(spec.workload, spec.base, folder)
     curves = facts.pop("curves")
     assert isinstance(curves, Mapping)
+    facts["workload_parameters"] = mask_secrets(facts["workload_parameters"])
     if not facts["workload_parameters"]:
         del facts["workload_parameters"]
     text = format_toml(facts)

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from shoal._support.journal import Journal, read
+from shoal._support.masking import share_secrets
 from shoal._support.warning_log import WARNING_PREFIX
 from shoal.distributed.control.metric_names import name_metric
 from shoal.distributed.control.overrides import RunOverrides
@@ -363,13 +364,14 @@ def prepare_study(
         UsageError: The directory holds another study, or the script does not meet the goal.
     """
     goals = list_goals(goal)
+    share_secrets(command.arguments)
     if (directory / "study.json").exists():
         _, spec = open_study(directory)
         script = spec.script
         if (
             script is None
             or not script.command.has_program_of(command)
-            or script.arguments != command.arguments
+            or not script.command.has_arguments_of(command)
             or spec.goals[0] not in goals
             or max_steps not in (None, script.max_steps)
         ):

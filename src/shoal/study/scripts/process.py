@@ -159,7 +159,8 @@ class TrialServer:
 
     def start(self, request: TrialRequest) -> TrialProcess:
         """Fork a trial, whose standard input is its connection."""
-        command = request.command
+        command = request.command.with_secrets()
+        request = replace(request, command=command)
         if not self._imports.tell():
             self._tell_server([os.path.abspath(command.directory), command.path, command.is_module])
         program = replace(command, adapt=None).words

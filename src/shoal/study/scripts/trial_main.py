@@ -15,6 +15,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shoal._support.masking import hide_in_output
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent, release_descriptors
 from shoal._support.worker_env import OVERRIDES_VARIABLE
@@ -154,6 +155,7 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
     overrides = replace(request.overrides, adapt=command.adapt)
     os.environ[OVERRIDES_VARIABLE] = json.dumps(overrides.to_dict())
     sys.argv = list(command.worker_command)
+    hide_in_output(sys.argv)
     script = sys.argv[0]
     sys.path[0] = os.getcwd() if command.is_module else os.path.dirname(os.path.abspath(script))
     sys.dont_write_bytecode = True

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support.journal import Journal, read
+from shoal._support.masking import mask_secrets
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.step.batch_policy import Growing
@@ -87,7 +88,7 @@ class WholeRuns:
         self.check = check
         self.averages = averages
 
-        self._identity = (script.fingerprint(), script.path, script.arguments, metric)
+        self._identity = (script.fingerprint(), script.path, mask_secrets(script.arguments), metric)
         rows: list[Any] = read(journal) if journal.exists() else []
         self._legacy_keys = {row["key"] for row in rows if "late_value" not in row}
         self._runs = {row.pop("key"): WholeRun(**row) for row in rows}
