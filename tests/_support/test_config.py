@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal._support.config import ConfigTable, parse_toml, read_toml
+from shoal.cli import main
 from shoal.errors import UsageError
 
 
@@ -39,6 +40,15 @@ def test_a_huge_file_is_refused_unread(tmp_path):
         read_toml(path, "a script")
     with pytest.raises(UsageError, match="has over 4 MiB"):
         read_toml(Path("/dev/zero"), "a script")
+
+
+@pytest.mark.parametrize("command", [["run"], ["study", "run", "--goal=loss<1"]])
+def test_a_huge_script_is_refused_unread(tmp_path, monkeypatch, capsys, command):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    os.truncate("train.py", 8 << 30)
+    assert main([*command, "train.py"]) == 2
+    assert "train.py: has 8,192 MiB" in capsys.readouterr().err
 
 
 def test_values_are_not_converted():

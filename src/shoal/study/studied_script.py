@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from shoal._support.config import ConfigTable
+from shoal._support.config import ConfigTable, check_size
 from shoal._support.masking import mask_secrets, unmask_secrets
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
@@ -71,7 +71,7 @@ class ScriptCommand:
     def find_file(self) -> Path:
         """Return the script's file, or the module's. Raise ``UsageError`` if there is no such module."""
         if not self.is_module:
-            return self.directory / self.path
+            return check_size(self.directory / self.path)
         if (file := module_main.find_module_file(self.path, self.directory)) is None:
             raise UsageError(
                 f"-m {self.path}: no such module in {self.directory} or among the installed ones. "

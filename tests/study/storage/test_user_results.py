@@ -38,12 +38,18 @@ def test_spreadsheet_table(load):
     [
         ("sgd.,16,50,0.1", r"line 3: the curve 'sgd\.' is almost 'sgd'"),
         ("\uff53\uff47\uff44,16,50,0.1", "line 3: the curve .* is almost 'sgd'"),
+        ("\x1b[32msgd\x1b[0m,16,50,0.1", "line 3: the curve .* is almost 'sgd'"),
         ("sgd,8,50,about 0.2", r"line 3: lr is 'about 0\.2'"),
     ],
 )
 def test_a_tables_typing_error_is_refused(load, row, message):
     with pytest.raises(UsageError, match=message):
         load({"t.csv": f"curve,global_batch,steps,lr\nsgd,8,90,0.1\n{row}\n"})
+
+
+def test_both_encodings_of_an_accent_name_one_curve(load):
+    rows, _ = load({"t.csv": "curve,global_batch,steps\n\u00e9,8,90\ne\u0301,16,50\n"})
+    assert [row.curve for row in rows] == ["\u00e9"] * 2
 
 
 @pytest.mark.parametrize("name", ["t.csv", "trials.csv"])

@@ -16,6 +16,7 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
 
+from shoal._support.console import strip_styles
 from shoal.errors import UsageError
 from shoal.study.storage.archive import ImportProblem, ImportReport, import_archive
 from shoal.study.storage.csv_rows import detect_format, fold_name, list_empty_cells, name_metrics
@@ -332,9 +333,13 @@ def _rename_columns(
 
 def _check_spellings(rows: Sequence[Row], column: str) -> None:
     """Refuse two names that differ as by a typing error, which would split their rows."""
+    for _, cells in rows:
+        if column in cells:
+            cells[column] = unicodedata.normalize("NFC", cells[column])
     spellings: dict[str, str] = {}
     for name, where in {cells[column]: at for at, cells in rows if column in cells}.items():
-        folded = fold_name(unicodedata.normalize("NFKC", name)).strip(".,;:")
+        visible = "".join(filter(str.isprintable, strip_styles(name)))
+        folded = fold_name(unicodedata.normalize("NFKC", visible)).strip(".,;:")
         if (first := spellings.setdefault(folded, name)) != name:
             raise UsageError(
                 f"{where}: the {column} {name!r} is almost {first!r}. Spell them alike, or give "
