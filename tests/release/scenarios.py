@@ -153,10 +153,12 @@ def resume_with_state(kind, workers):
 
 
 def upload_objects(url):
-    """Fill a bucket with the files in ./bucket."""
+    """Fill a bucket with the files in ./bucket, and with their labels if those were stored."""
     bucket = Bucket(url)
+    labels = json.loads(Path("labels.json").read_text()) if Path("labels.json").exists() else {}
     for path in filter(Path.is_file, Path("bucket").rglob("*")):
-        bucket.upload(path.relative_to("bucket").as_posix(), path.read_bytes())
+        key = path.relative_to("bucket").as_posix()
+        bucket.upload(key, path.read_bytes(), labels.get(key))
     return bucket
 
 

@@ -1,13 +1,15 @@
 """The runs that 0.5.0 and later releases stopped midway, and the ways in which they are resumed.
 
 Every resume of a run must give the same result, which is also that of an uninterrupted run, except under
-`--sync`.
+`--sync` or if the resume changes the batch.
 """
 
 import contextlib
+import fcntl
 import json
 import os
 import shlex
+import shutil
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
@@ -36,6 +38,8 @@ class Launch(NamedTuple):
     ``extra_workers`` may join later. They may come too late to train, so their results are not read.
     A run that ``crashes`` is stored after a resume that has failed, so it has to go back.
     ``first_options`` are left out of a resume, which has to find them in the run.
+    A run that ``keeps_paths`` is resumed in the directory, and with the script's path and arguments, that it
+    was stored with.
     """
 
     script: str
@@ -47,11 +51,12 @@ class Launch(NamedTuple):
     first_options: str = ""
     is_in_bucket: bool = False
     interrupted_exit_code: int = 75
+    keeps_paths: bool = False
 
     @property
     def resumes_exactly(self):
-        """Under a sync rule, all workers resume from one replica."""
-        return "--sync" not in self.first_options
+        """Under a sync rule, all workers resume from one replica. Other workers change a port's batch."""
+        return "--sync" not in self.first_options and "--workers" not in self.first_options
 
     @contextlib.contextmanager
     def serving(self):
@@ -68,7 +73,12 @@ class Launch(NamedTuple):
         workers = f"--workers={self.workers}:{self.workers + self.extra_workers}"
         options = [workers, *shlex.split(self.options), *[f"--run-dir={URL}"] * self.is_in_bucket]
         options += ["--resume"] if resume else shlex.split(self.first_options)
-        script = [PROGRAMS / program, *arguments, *["--interrupt"] * interrupt]
+        if self.keeps_paths:
+            script = [Path("programs", program), *arguments]
+            if interrupt:
+                Path("interrupt").touch()
+        else:
+            script = [PROGRAMS / program, *arguments, *["--interrupt"] * interrupt]
         script += ["--crash"] * crash
         with mock.patch.dict(os.environ, SHOAL_HISTORY_MB=str(self.history_mb)):
             exit_code = self.interrupted_exit_code if interrupt else int(crash)
@@ -169,13 +179,77 @@ RUNS_0_7 = {
     },
 }
 CHANGES_0_7 = [(name, {"workers": 1}) for name in ("frozen_base", "bucket", "split")]
-RUNS = {"0.5.0": RUNS_0_5, "0.6.0": RUNS_0_6, "0.7.0": RUNS_0_7}
-CHANGES = {"0.5.0": CHANGES_0_5, "0.6.0": CHANGES_0_6, "0.7.0": CHANGES_0_7}
+
+
+def list_trainer_runs(framework):
+    script, adapt = f"trainers.py {framework}", f"--adapt={framework}"
+    launches = {
+        "frozen_base": Launch(f"{script} --frozen", first_options=adapt),
+        "bucket": Launch(script, first_options=adapt, is_in_bucket=True),
+        "diloco": Launch(script, first_options=f"{adapt} --sync=diloco"),
+        "sharded": Launch(script, options="--replica-size=2", first_options=adapt),
+        "world_size": Launch(f"{script} --four-ranks", first_options=f"{adapt} --world-size=4"),
+        "adapter": Launch(f"{script} --adapter"),
+    }
+    return {f"{framework}_{name}": launch for name, launch in launches.items()}
+
+
+RUNS_0_8 = {
+    **list_trainer_runs("transformers"),
+    **list_trainer_runs("lightning"),
+    "lightning_sampler": Launch(
+        "trainers.py lightning --own-sampler", first_options="--adapt=lightning"
+    ),
+    "pickled": Launch("ported_state.py"),
+    "world_size": Launch("ported.py 3", first_options="--batch-policy=split:8 --world-size=4"),
+    "unscaled": Launch("ported_state.py", 1, first_options="--workers=2:2"),
+    "scaled": Launch("ported_state.py", 1, first_options="--workers=2:2 --scaling=auto"),
+    "chosen_sync": Launch("ported.py 6", first_options="--sync=leader"),
+}
+RUNS_0_8 = {name: launch._replace(keeps_paths=True) for name, launch in RUNS_0_8.items()}
+CHANGES_0_8 = [
+    (name, {"workers": 1})
+    for name in (
+        "transformers_frozen_base",
+        "transformers_world_size",
+        "lightning_frozen_base",
+        "lightning_world_size",
+        "lightning_sampler",
+        "world_size",
+    )
+]
+RUNS = {"0.5.0": RUNS_0_5, "0.6.0": RUNS_0_6, "0.7.0": RUNS_0_7, "0.8.0": RUNS_0_8}
+CHANGES = {"0.5.0": CHANGES_0_5, "0.6.0": CHANGES_0_6, "0.7.0": CHANGES_0_7, "0.8.0": CHANGES_0_8}
 HISTORIES = {
     "0.5.0": ["growing", "sharded", "restart", "thinned"],
     "0.6.0": ["scaled", "placeholders"],
     "0.7.0": ["frozen_base", "split", "sync_leader"],
+    "0.8.0": ["transformers_frozen_base", "lightning_diloco", "scaled"],
 }
+
+
+@contextlib.contextmanager
+def working_directory(release, name):
+    """Enter a directory in which a run can be unpacked and resumed.
+
+    Trainers' checkpoints have absolute paths, so a run that keeps its paths always gets the same directory.
+    A lock keeps other tests out of it.
+    """
+    if not RUNS[release][name].keeps_paths:
+        with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
+            yield
+        return
+    directory = Path(f"/tmp/shoal-{release}-{name}")
+    with open(f"{directory}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if directory.exists():  # A killed test has left it.
+            shutil.rmtree(directory)
+        shutil.copytree(PROGRAMS, directory / "programs")
+        try:
+            with contextlib.chdir(directory):
+                yield
+        finally:
+            shutil.rmtree(directory)
 
 
 def unpack(release, name):

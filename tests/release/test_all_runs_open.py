@@ -43,9 +43,18 @@ def test_stored_run_opens(archive, tmp_path, monkeypatch):
 
 
 @pytest.mark.processes
-def test_stored_bucket_opens(tmp_path, monkeypatch):
+@pytest.mark.ci_cases("0.7.0-bucket-17")
+@pytest.mark.parametrize(
+    ("release", "name", "step"),
+    [
+        ("0.7.0", "bucket", 17),
+        ("0.8.0", "lightning_bucket", 18),
+        ("0.8.0", "transformers_bucket", 18),
+    ],
+)
+def test_stored_bucket_opens(release, name, step, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    stored_runs.unpack("0.7.0", "bucket")
-    with stored_runs.RUNS["0.7.0"]["bucket"].serving():
+    stored_runs.unpack(release, name)
+    with stored_runs.RUNS[release][name].serving():
         status = run_cli("status", stored_runs.URL)
-    assert (status["state"], status["checkpoint_step"]) == ("stopped", 17)
+    assert (status["state"], status["checkpoint_step"]) == ("stopped", step)

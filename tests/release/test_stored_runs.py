@@ -38,13 +38,17 @@ FORMATS = {
     ("0.7.0", "frozen_base"): "digests of frozen weights, and a stored --adapt",
     ("0.7.0", "sync_leader"): "a stored --sync",
     ("0.7.0", "split"): "a stored first size",
+    ("0.8.0", "pickled"): "pickled objects",
+    ("0.8.0", "transformers_frozen_base"): "Trainer's attributes and best model",
+    ("0.8.0", "lightning_world_size"): "Lightning's attributes, and a stored --world-size",
 }
 
 
 @pytest.fixture(autouse=True)
-def unpack_in_tmp_path(release, name, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    stored_runs.unpack(release, name)
+def unpack_run(release, name):
+    with stored_runs.working_directory(release, name):
+        stored_runs.unpack(release, name)
+        yield
 
 
 def assert_resumes(release, name, **changes):
@@ -84,6 +88,11 @@ def test_run_resumes_with_another_command(release, name, changes):
         ("0.7.0", "frozen_base", "checkpoints/*/state.json", '"tensor": "model.table"'),
         ("0.7.0", "frozen_base", "events.jsonl", '"adapt":"transformers"'),
         ("0.7.0", "sync_leader", "events.jsonl", '"sync":"leader"'),
+        ("0.8.0", "pickled", "checkpoints/*/state.json", '"shoal.pickle"'),
+        ("0.8.0", "transformers_frozen_base", "checkpoints/*/state.json", '"shoal.script_state"'),
+        ("0.8.0", "lightning_sampler", "checkpoints/*/state.json", '"rank_generators"'),
+        ("0.8.0", "lightning_world_size", "events.jsonl", '"world_size":4'),
+        ("0.8.0", "chosen_sync", "events.jsonl", '"chosen_sync"'),
     ],
 )
 def test_run_has_the_format_that_it_stands_for(release, name, file, text):

@@ -38,7 +38,8 @@ def after_step(step, stop_step=STOP_STEP):
     """Note the first step of this launch, which tells a resume from a new start."""
     with contextlib.suppress(FileExistsError), open("first_step", "x") as file:
         file.write(str(step))
-    if "--interrupt" in sys.argv and step >= stop_step:
+    should_stop = "--interrupt" in sys.argv or os.path.exists("interrupt")
+    if should_stop and step >= stop_step:
         if step == stop_step and os.environ["RANK"] == "0":
             control = Path(os.environ["SHOAL_RUN_DIR"], "control.json")
             os.kill(json.loads(control.read_text())["pid"], signal.SIGTERM)
