@@ -477,7 +477,7 @@ def run(
         bool,
         typer.Option(
             "--auto-resume",
-            help="Start the run in --run-dir, or resume or join it if it exists.",
+            help="Start the run in --run-dir, or resume or join it if the same command has started it.",
             rich_help_panel=_CHECKPOINTS,
         ),
     ] = False,
@@ -1100,10 +1100,12 @@ def _find_in_bucket(url: str, run_dir: Path) -> dict[str, str]:
 def _list_results(run_dir: Path, bucket_url: str) -> None:
     results = {
         "summary": "summary.json",
-        "model": "model.safetensors",
+        "model": rundir.MODEL_FILE,
         "report": "report.html",
         "logs": "logs",
     }
+    if rundir.describe_foreign_model(run_dir):
+        del results["model"]
     place = bucket_url.rstrip("/") or run_dir
     found = {label: f"{place}/{n}" for label, n in results.items() if (run_dir / n).exists()}
     for label, path in (

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal._support.console import LiveDisplay, echo
+from shoal._support.foreign_files import has_signature, list_taken, refuse_taken
 from shoal._support.names import safe_filename
 from shoal.cli.options import JsonFlag
 
@@ -61,6 +62,8 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     recipe = read_recipe(path)
     directory = out if out is not None else Path("simulations") / safe_filename(recipe.name)
     check_writable(directory, "--out")
+    if not has_signature(directory / "result.json", rb'"simulated":'):
+        refuse_taken(directory, list_taken(directory, ["result.json"]), "simulation", "--out")
     require_packages()  # fail before the simulation, which can take minutes
     checkpoints = {SimulationCheckpoint(directory, setup).path for setup in recipe.setups.values()}
     for other in sorted(set(directory.glob("simulation-*.pt")) - checkpoints):

@@ -174,7 +174,8 @@ def fetch_fashion_mnist(
                     _array(path, file)
                 folder.mkdir(parents=True, exist_ok=True)
                 for path in unpacked.values():
-                    os.replace(path, folder / path.name)
+                    if not (folder / path.name).exists():
+                        os.replace(path, folder / path.name)
             return folder
         except (OSError, HTTPException, ShoalError, subprocess.SubprocessError) as error:
             reasons.append(f"{name}: {_one_line(error)}")

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim import Optimizer
 
+from shoal._support.foreign_files import holds_run, list_taken, refuse_taken
 from shoal._support.patches import Patch
 from shoal._support.worker_env import worker_env
 from shoal.distributed.base import World
@@ -176,6 +177,10 @@ class FleetBuilder:
                 f"run_dir {settings.run_dir} holds checkpoints of an earlier run. Pass resume=True to continue "
                 "it, or choose another directory."
             )
+        if not (worker_env.is_launched or checkpoints.newest_step() >= 0):
+            taken = list_taken(settings.run_dir, ("events.jsonl", "model.safetensors"))
+            if not holds_run(settings.run_dir):
+                refuse_taken(settings.run_dir, taken, "run", "run_dir")
         return checkpoints
 
     def _create_factory(self, checkpoints: Checkpointer | None) -> StrategyFactory:

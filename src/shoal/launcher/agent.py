@@ -655,6 +655,8 @@ class NodeAgent:
             body["placeholders"] = placeholders
         if world_size := self._own.overrides.world_size:
             body["world_size"] = world_size
+        if self._own.auto_resume and not self.config.takeover:  # It has not joined before.
+            body["command"] = self._own.describe_command()
         if self.config.machine_group is not None:
             body["group"] = self.config.machine_group
         address = self.link.client.address

@@ -11,8 +11,10 @@ import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from shoal._support.config import read_utf8
+from shoal._support.foreign_files import holds_run, list_taken, refuse_taken
 from shoal._support.fs import atomic_write
 from shoal._support.history import read_series
 from shoal._support.journal import read_batches
@@ -27,8 +29,31 @@ RUNS = Path("runs")
 CONTROL_FILE = "control.json"
 UPLOADS_FILE = "uploads.json"
 MANIFEST = "manifest.json"
+MODEL_FILE = "model.safetensors"
 
 MIN_TOKEN_LENGTH = 16
+
+# What a run replaces, appends to or reads as its own.
+RUN_FILES = (
+    *("events.jsonl", "run.json", "summary.json", "report.html", "advice.json", "claims.jsonl"),
+    *(MODEL_FILE, CONTROL_FILE, UPLOADS_FILE, "checkpoints/**/step-[0-9]*"),
+    *("metrics/*.jsonl", "logged/*.jsonl", "logs/[wx][0-9]*.log"),
+)
+# What shoal itself can have written before a run's first step, apart from its journal and logs.
+_WORKER_FILES = (
+    *("advice.json", "metrics/[wx][0-9]*.jsonl", "logged/[wx][0-9]*.jsonl", "logs/[wx][0-9]*.json"),
+    *(
+        f"checkpoints/**/step-{'[0-9]' * 12}",
+        ".created",
+        ".saves",
+        ".primary",
+        ".prepare_data.lock",
+    ),
+)
+_LEASE_FILES = (CONTROL_FILE, LOCK_FILE, ".lease-*")
+# A file system has its own clock. Times that are further off have changed when the run was copied.
+_CLOCK_SLACK_SECONDS = 2.0
+_MAX_CLOCK_SKEW_SECONDS = 60.0
 
 
 def default_dir(train_script: Path, runs: Path = RUNS) -> Path:
@@ -155,20 +180,51 @@ def missing_directories(directory: Path) -> list[Path]:
 
 
 def remove_created(created: Sequence[Path]) -> None:
-    """Remove the first of :func:`missing_directories` recursively, and the others if empty."""
-    for path in created[:1]:
-        shutil.rmtree(path, ignore_errors=True)
-    for parent in created[1:]:
+    """Remove the lease from the first of :func:`missing_directories`, and then those that are empty."""
+    if not created:
+        return
+    run_dir = created[0]
+    _remove_matches(run_dir, _LEASE_FILES)
+    subdirectories = [run_dir / name for name in ("logs", "metrics", "logged", "checkpoints")]
+    for directory in (*subdirectories, *created):
         with contextlib.suppress(OSError):
-            parent.rmdir()
+            directory.rmdir()
 
 
-def remove_all_but_logs(run_dir: Path) -> None:
-    for path in set(run_dir.iterdir()) - {run_dir / "logs"}:
+def remove_worker_files(run_dir: Path) -> None:
+    """Remove what shoal's workers have left of a run that has not trained. The script's files stay."""
+    _remove_matches(run_dir, _WORKER_FILES)
+
+
+def _remove_matches(run_dir: Path, patterns: Sequence[str]) -> None:
+    for path in [path for pattern in patterns for path in run_dir.glob(pattern)]:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, ignore_errors=True)
         else:
             path.unlink(missing_ok=True)
+
+
+def describe_foreign_model(run_dir: Path) -> str:
+    """Return an error if the run's ``model.safetensors`` dates from before its start or after its last stop.
+
+    A script may write that file itself, so its content does not tell whose it is.
+    """
+    try:
+        written_at = (run_dir / MODEL_FILE).stat().st_mtime
+        journal_at = (run_dir / "events.jsonl").stat().st_mtime
+        events: list[Any] = [row for row in read_events(run_dir) if "time" in row]
+    except OSError:
+        return ""
+    if not events or abs(skew := journal_at - events[-1]["time"]) > _MAX_CLOCK_SKEW_SECONDS:
+        return ""
+    is_earlier = written_at < events[0]["time"] + min(skew, 0) - _CLOCK_SLACK_SECONDS
+    is_later = events[-1]["kind"] == "end" and written_at > journal_at + _CLOCK_SLACK_SECONDS
+    if not (is_earlier or is_later):
+        return ""
+    return (
+        f"This run has not written {run_dir / MODEL_FILE}, where its final model belongs. Move that "
+        "file elsewhere, and continue with --resume."
+    )
 
 
 class RunInUse(UsageError):
@@ -257,6 +313,8 @@ def check_joined(run_dir: Path) -> None:
             f"--run-dir {run_dir} contains checkpoints of another run or launch. With --join, use "
             "an empty directory or omit --run-dir."
         )
+    if not holds_run(run_dir):
+        refuse_taken(run_dir, list_taken(run_dir, ("events.jsonl", MODEL_FILE)), "run", "--run-dir")
 
 
 def remove_control(run_dir: Path) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shoal import __version__
+from shoal._support.foreign_files import has_signature, set_aside, set_aside_if_foreign
 from shoal._support.fs import atomic_write
 from shoal._support.names import safe_filename, safe_id
 from shoal.errors import UsageError
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 
 
 WIDE_INCHES, NARROW_INCHES = 9.2, 4.1
+
+_PAGE_SIGNATURE = rb" shoal</title>"
+_FIGURE_SIGNATURE = rb'\A<svg role="img" aria-label="'
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,7 +115,11 @@ def write_page(
     """
     rendered = render_figures(figures)
     page = render_page(template, figures=rendered, **context)
+    set_aside_if_foreign(directory, "report.html", _PAGE_SIGNATURE)
     for figure in rendered:
+        if not has_signature(directory / "figures" / f"{figure.name}.svg", _FIGURE_SIGNATURE):
+            set_aside(directory, f"figures/{figure.name}.svg")
+            set_aside(directory, f"figures/{figure.name}.csv")
         _write(directory / "figures" / f"{figure.name}.svg", figure.wide)
         _write(directory / "figures" / f"{figure.name}.csv", figure.table)
     return _write(directory / "report.html", page)

@@ -11,6 +11,7 @@ from typing import TextIO
 import torch
 
 from shoal._support.config import suggest
+from shoal._support.foreign_files import has_signature, list_taken, refuse_taken
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.context import ExperimentContext, ProgressMeter, ReproductionOptions
 from shoal.reproduce.paper import Experiment, Paper, resolve
@@ -91,6 +92,9 @@ def _validate(paper: Paper, options: ReproductionOptions) -> None:
             raise UsageError(f"{module} is not installed. Run: pip install 'shoal[{extra}]'")
     if options.directory.exists() and not options.directory.is_dir():
         raise UsageError(f"--out must be a directory, but {options.directory} is a file.")
+    if not has_signature(options.directory / "result.json", rb'(?s)"claims":.*"environment":'):
+        taken = list_taken(options.directory, ("result.json", "report.html", "figures/*.svg"))
+        refuse_taken(options.directory, taken, "reproduction", "--out")
     if options.data is not None and not options.data.exists():
         raise UsageError(f"--data {options.data} does not exist.")
     if options.long_limit is not None:

@@ -14,14 +14,20 @@ import contextlib
 import json
 import os
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from shoal._support.foreign_files import list_taken, refuse_taken
 from shoal._support.fs import atomic_write
 from shoal.errors import UsageError
 from shoal.trials.records import SearchKey
 
 FORMAT = 1
+
+_STUDY_FILES = (
+    *("rows/*.jsonl", "searches/*", "claims/*", "engines/*.json", "tables/*"),
+    *("advice.json", "advice.toml", "figures/searches*.csv", "figures/advice.json"),
+)
 
 
 class StudyDirectory:
@@ -69,12 +75,20 @@ class StudyDirectory:
             )
         return content
 
+    def check_unused(self, other_names: Sequence[str] = ()) -> None:
+        """Raise ``UsageError`` if the directory has files with a study's names, but no ``study.json``."""
+        # In this order, because another process may be beginning the study.
+        taken = list_taken(self.path, (*_STUDY_FILES, *other_names))
+        if not (self.path / "study.json").exists():
+            refuse_taken(self.path, taken, "study", "--out")
+
     def begin(self, content: Mapping[str, object]) -> bool:
         """Create ``study.json`` unless it exists, and return whether this call created it.
 
         Raises:
-            UsageError: The directory is not writable.
+            UsageError: The directory is not writable, or has other files with a study's names.
         """
+        self.check_unused()
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             return _create_exclusive(self.path / "study.json", {"format": FORMAT, **content})

@@ -10,6 +10,7 @@ from typing import Any
 
 from shoal._support.fs import atomic_path
 from shoal._support.warning_log import ignoring_warnings
+from shoal.integrations.shared.event_files import is_own
 from shoal.integrations.shared.framework_files import FrameworkFiles
 
 # An event file of TensorBoard's is smaller than this while it has only its header.
@@ -28,7 +29,7 @@ def use_directory(logger: Any, save_dir: str | None, version: int | str) -> None
         directory = Path(logger.log_dir)
         with suppress(OSError):
             for path in directory.glob("events.out.tfevents.*"):
-                if path.stat().st_size < _EMPTY_EVENTS_BYTES:
+                if is_own(path) and path.stat().st_size < _EMPTY_EVENTS_BYTES:
                     path.unlink()
             directory.rmdir()
     logger._version = version

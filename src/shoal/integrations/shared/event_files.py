@@ -17,7 +17,7 @@ _IMPORTED_AT = int(time.time())
 
 def measure_events(directory: Path, *, with_own: bool = True) -> dict[str, int]:
     """Return each file's size. Flush the writer first, so that a file ends with a whole record."""
-    paths = (path for path in directory.glob(_PATTERN) if with_own or not _is_own(path))
+    paths = (path for path in directory.glob(_PATTERN) if with_own or not is_own(path))
     return {path.name: path.stat().st_size for path in paths}
 
 
@@ -25,7 +25,7 @@ def rewind_events(directory: Path, sizes: Mapping[str, int], keep: Callable[[Pat
     """Cut off what has been written since :func:`measure_events`, after ``keep`` has copied it."""
     for path in directory.glob(_PATTERN):
         size = sizes.get(path.name, 0)
-        is_later = path.name not in sizes and _is_runs(path) and not _is_own(path)
+        is_later = path.name not in sizes and _is_runs(path) and not is_own(path)
         if path.stat().st_size > size and (path.name in sizes or is_later):
             keep(path)
             os.truncate(path, size)
@@ -42,7 +42,7 @@ def _is_runs(path: Path) -> bool:
     return saved is not None and os.path.lexists(saved.notes.run_dir / saved.name_key(path))
 
 
-def _is_own(path: Path) -> bool:
+def is_own(path: Path) -> bool:
     """A writer names its file after the time, the host and its process. Containers repeat the last two."""
     created_at, _, writer = path.name.removeprefix(_PATTERN[:-1]).partition(".")
     is_recent = created_at.isdigit() and int(created_at) >= _IMPORTED_AT

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
+from shoal._support.foreign_files import has_signature, set_aside_if_foreign
 from shoal._support.fs import atomic_write, read_tail
 from shoal._support.history import BoundedJournal
 from shoal._support.masking import hide_secrets, mask_secrets
@@ -29,13 +30,16 @@ from shoal.launcher.outputs.display import (
 )
 from shoal.launcher.outputs.noise_scale import format_options, is_faster_with_more
 from shoal.launcher.outputs.summary import format_goal
-from shoal.launcher.rundir import explain_os_error, log_file, remove_all_but_logs, remove_created
+from shoal.launcher.rundir import explain_os_error, log_file, remove_created, remove_worker_files
 from shoal.launcher.worker.exit_line import EXIT_LINE
 
 MAX_BUFFERED_ROWS = 10_000
 # The fields of events that can hold secrets.
 _SETTINGS_FIELDS = ("arguments", "resume_options", "config")
 _MESSAGE_FIELDS = ("text", "error")
+# A script whose output directory is the run's may write files of the same names.
+_CONFIG_SIGNATURE = rb'(?s)"command": \[.*"workers": "|"workers": "[\d:]+".*"command": \['
+_SUMMARY_SIGNATURE = rb'"samples_used":'
 
 
 class RunOutputs:
@@ -154,6 +158,7 @@ class RunOutputs:
         if config.groups is not None:
             document["groups"] = config.groups
         try:
+            set_aside_if_foreign(self._run_dir, "run.json", _CONFIG_SIGNATURE)
             atomic_write(self._run_dir / "run.json", summary.to_json(mask_secrets(document)) + "\n")
         except OSError as error:
             self._warn_once("run.json cannot be written", error)
@@ -201,47 +206,46 @@ class RunOutputs:
         try:
             self.summary = summary.build_summary(self._run_dir, exit_code, self._journal.unwritten)
             self.check_lease()
+            set_aside_if_foreign(self._run_dir, path.name, _SUMMARY_SIGNATURE)
             atomic_write(path, summary.to_json(self.summary) + "\n")
             self.summary_path = path
         except (OSError, UsageError) as error:
             self.print(f"Could not write summary.json: {error}")
-            with contextlib.suppress(OSError):
-                path.unlink(missing_ok=True)  # a summary from an earlier launch would be stale
+            if has_signature(path, _SUMMARY_SIGNATURE):  # An earlier launch's would be stale.
+                with contextlib.suppress(OSError):
+                    path.unlink()
 
     def discard(self, error: str) -> None:
-        """Restore the run directory to its state before this launch, which has failed with ``error``.
+        """Remove what shoal has written in this launch, which has failed with ``error``.
 
-        Only the logs stay, if they say more than that.
+        The logs stay if they say more than that, and so does every file of the script's or the user's.
         """
         self.check_lease()
         self._journal.close()
         try:
-            has_kept_logs = self._keep_logs(error)
-            if self.created and has_kept_logs:
-                return remove_all_but_logs(self._run_dir)
-            if self.created:
-                return remove_created(self.created)
-            if self._journal_start == 0:
-                self._journal.path.unlink()
-            elif not self._journal.open().was_thinned:
-                os.truncate(self._journal.path, self._journal_start)
+            self._keep_logs(error)
             for log in self._logs.values():
                 log.unlink(missing_ok=True)
+            if self._journal_start == 0:
+                self._journal.path.unlink()
+                remove_worker_files(self._run_dir)
+                remove_created(self.created)
+            elif not self._journal.open().was_thinned:
+                os.truncate(self._journal.path, self._journal_start)
         except OSError as failure:
             self._warn_once(f"Could not clean up {self._run_dir}", failure)
 
-    def _keep_logs(self, error: str) -> bool:
-        """Rename the logs, because the next launch's workers get the same names. Return whether any stay."""
+    def _keep_logs(self, error: str) -> None:
+        """Rename the logs that say more than ``error``. The next launch's workers get the same names."""
         logs = [log for log in self._logs.values() if log.exists()]
         if all(EXIT_LINE.sub("", read_tail(log)).strip() in ("", error) for log in logs):
-            return False
+            return
         directory = logs[0].parent
         prefixes = (f"failed-start-{number}-" for number in itertools.count(1))
         prefix = next(each for each in prefixes if not any(directory.glob(f"{each}*")))
         for log in logs:
             log.rename(log.with_name(prefix + log.name))
         self.print(f"The workers' output is in {directory / prefix}*.log.")
-        return True
 
 
 class BufferedJournal:

@@ -16,9 +16,11 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+from shoal._support.foreign_files import holds_run, list_taken, refuse_taken
 from shoal._support.fs import write_json
 from shoal.distributed.control.failover import LOCK_FILE, is_revoked
 from shoal.distributed.control.http import join_address, split_address
+from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.storage.lease import NO_LEASE, LeaseLost, LeaseRecord, RunStorage, StoredLease
@@ -69,7 +71,13 @@ class DirectoryStorage(RunStorage):
     def check_start(self, config: LaunchConfig) -> None:
         run_dir = self._run_dir
         rundir.check_writable(run_dir)
+        # In this order, because another machine may be starting the run. It takes the lease first.
+        taken = list_taken(run_dir, rundir.RUN_FILES)
         lease = self._find()
+        if lease is None and not holds_run(run_dir):
+            refuse_taken(run_dir, taken, "run", "--run-dir")
+        if lease is None and config.resume and (error := rundir.describe_foreign_model(run_dir)):
+            raise UsageError(error)
         is_here = rundir.read_control(run_dir).get("node") == platform.node()
         if config.resume and lease is not None and (not is_here or (lease / _SHARED).exists()):
             return  # Only the lease can tell whether the run is active.

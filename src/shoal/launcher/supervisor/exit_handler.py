@@ -41,6 +41,7 @@ from shoal.launcher.membership.restart_policy import (
 )
 from shoal.launcher.membership.run_start import RunStart
 from shoal.launcher.outputs.writer import RunOutputs
+from shoal.launcher.rundir import MODEL_FILE, describe_foreign_model
 from shoal.launcher.worker.exit_line import read_last_message, read_until_exit
 from shoal.launcher.worker.out_of_memory import OUT_OF_MEMORY, MemoryFailures
 from shoal.launcher.worker.processes import last_traceback
@@ -435,10 +436,14 @@ class ExitHandler:
                 "missing. Use --resume to write it."
             )
             self.shutdown.fail(FAILURE, message, already_stopping=False)
+        ends_with_model = bool(self._past_loop) and not self.config.overrides.adapt
+        has_succeeded = ends_with_model and self.shutdown.exit_code is None
+        if has_succeeded and (message := describe_foreign_model(self.config.run_dir)):
+            self.shutdown.fail(FAILURE, message, already_stopping=False)
         if self._missing_model is not None and self.shutdown.exit_code is None:
             since, message = self._missing_model
             with contextlib.suppress(OSError):  # the script may have written the file itself
-                if (self.config.run_dir / "model.safetensors").stat().st_mtime >= since:
+                if (self.config.run_dir / MODEL_FILE).stat().st_mtime >= since:
                     return
             self.shutdown.fail(FAILURE, message, already_stopping=False)
 

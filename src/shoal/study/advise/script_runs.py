@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from shoal._support.foreign_files import has_signature, list_taken, refuse_taken
 from shoal._support.format import format_duration
 from shoal._support.journal import Journal, read
 from shoal._support.masking import mask_secrets
@@ -33,7 +34,7 @@ from shoal.study.advise.step_time import StepTime
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
 from shoal.study.scripts.process import TrialServer
-from shoal.study.scripts.whole_runs import WholeRun, WholeRuns
+from shoal.study.scripts.whole_runs import JOURNAL_SIGNATURE, WholeRun, WholeRuns
 from shoal.study.studied_script import ScriptCommand, StudiedScript
 
 _FEWEST_STEPS = 64
@@ -109,6 +110,7 @@ def measure_script(
         ResumableStop: The time limit was reached, or ``max_trainings`` allows no table.
     """
     settings = settings or AdviceSettings()
+    _check_unused(directory)
     earlier, values = read_run(find_run(run), command) if run else (None, {})
     own_cost = 0 if earlier else 1
     least = own_cost + short_runs.SMALLEST_LIMIT
@@ -315,6 +317,13 @@ def _try_larger_batch(runs: WholeRuns, batch: int, facts: Mapping[str, Any]) -> 
         schedule=flat.to_dict(),
     )
     return runs.train(start, short_runs.LARGE * batch, 1, 1.0)
+
+
+def _check_unused(directory: Path) -> None:
+    has_starts = has_signature(directory / "starts.jsonl", rb'\A\{"command":\["script:')
+    if not (has_starts or has_signature(directory / "runs.jsonl", JOURNAL_SIGNATURE)):
+        taken = list_taken(directory, ("runs.jsonl", "runs.old", "starts.jsonl", "advice.txt"))
+        refuse_taken(directory, taken, "advice", "--out")
 
 
 def _check_kept_runs(

@@ -14,19 +14,21 @@ from typing import Any
 import numpy as np
 import torch
 
+from shoal._support.foreign_files import has_signature
 from shoal._support.journal import Journal, read
-from shoal._support.masking import share_secrets
+from shoal._support.masking import mask_secrets, share_secrets
 from shoal._support.warning_log import WARNING_PREFIX
 from shoal.distributed.control.metric_names import name_metric
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.analysis.results import StudyAnalysis
+from shoal.study.directory import StudyDirectory
 from shoal.study.grid import Grid
 from shoal.study.rate_search import Score, tune
 from shoal.study.scripts.engine import ScriptTrial, start_server
 from shoal.study.scripts.process import TrialRequest, TrialServer
-from shoal.study.scripts.whole_runs import WholeRuns
+from shoal.study.scripts.whole_runs import JOURNAL_SIGNATURE, WholeRuns
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 from shoal.study.studied_script import ScriptCommand, StudiedScript, fingerprint_files
@@ -246,7 +248,7 @@ class Pilot:
         self, goal: Goal, batch: int, factor: float, limit: int, length: int | None
     ) -> dict[str, Any]:
         script = replace(self.script, lengths=((batch, length),) if length else ())
-        key = repr((self._fingerprint, script.to_parameters(), goal, batch, factor))
+        key = repr((self._fingerprint, mask_secrets(script.to_parameters()), goal, batch, factor))
         key = hashlib.sha256(key.encode()).hexdigest()[:16]
         known: Any = self._results.get(key)
         if known is not None and (known["steps"] or known["limit"] >= limit):
@@ -380,6 +382,9 @@ def prepare_study(
                 f"run {directory}`, or choose another directory with --out."
             )
         return _set_trials(spec, trials)
+    journals = ("pilot.jsonl", "own_run.jsonl")  # An interrupted pilot has left them.
+    foreign = [name for name in journals if not has_signature(directory / name, JOURNAL_SIGNATURE)]
+    StudyDirectory(directory).check_unused(foreign)
     with closing(start_server(torch.device(device))) as server:
         script, facts = inspect_script(server, command, max_steps)
         pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)

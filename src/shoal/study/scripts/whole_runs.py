@@ -22,6 +22,7 @@ from shoal.scaling.recorded import DECAYED_SHARE, RecordedSchedule, Settings
 from shoal.study.scripts.process import LoopPosition, TrialReport, TrialRequest, TrialServer
 from shoal.study.studied_script import StudiedScript
 
+JOURNAL_SIGNATURE = rb'\A\{"key":"'
 _PARTS = 20  # The training loss is that of the last two.
 _RECORDED_STEPS = 4096
 _LATE_SHARES = (0.86, 0.88, 0.9, 0.92, 0.94, 0.96, 0.98)

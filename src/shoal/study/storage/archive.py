@@ -38,6 +38,7 @@ from typing import Any, NamedTuple
 from shoal._support.config import MAX_DATA_BYTES, check_size
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
+from shoal.study.directory import StudyDirectory
 from shoal.study.storage import store
 from shoal.study.storage.store import Connection, sql_identifier, sql_list, sql_string, sql_types
 
@@ -312,6 +313,7 @@ def stage_tables(out: Path) -> Iterator[Path]:
     target, partial = out / "tables", out / "tables.partial"
     if target.exists():
         raise UsageError(f"{target} already exists. Remove it or choose another output directory.")
+    StudyDirectory(out).check_unused()
     out.mkdir(parents=True, exist_ok=True)
     try:
         partial.mkdir()

@@ -1,0 +1,134 @@
+"""Let ``--auto-resume`` continue or join only the run of the same command.
+
+Nobody reads its warnings, so another experiment in the same run directory would end with the first one's
+model. Secrets are left out of the comparison, and so are the options that say where and on how many
+workers the run trains.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from shoal._support.masking import mask_secrets
+from shoal.errors import UsageError
+from shoal.integrations.shared.command import RunCommand
+
+# A resume refuses another --adapt or --world-size by itself.
+_TRAINING_OPTIONS = frozenset(
+    {"--seed", "--lr-factor", "--max-steps", "--schedule", "--advice", "--sync", "--scaling"}
+    | {"--global-batch", "--batch-growth", "--batch-policy"}
+)
+
+Description = Mapping[str, Any]
+
+
+def describe_command(command: RunCommand, script: Path) -> dict[str, Any]:
+    """Return what identifies the experiment, as JSON data. Each ``start`` event stores it."""
+    arguments = command.program[2:] if "-m" in command.program[:1] else command.program[1:]
+    options = ("=".join(words).partition("=") for words in command.options)
+    files = {name: _hash_file(Path(name)) for name in _list_configurations(command.program)}
+    return {
+        "script": str(script),
+        "script_sha256": _hash_file(script),
+        "arguments": mask_secrets(list(arguments)),
+        "options": {name: value for name, _, value in options if name in _TRAINING_OPTIONS},
+        "configurations": {name: digest for name, digest in files.items() if digest},
+    }
+
+
+def _list_configurations(program: Sequence[str]) -> Iterator[str]:
+    """Yield the files that hold further arguments. Most JSON files are data or results instead."""
+    for index, word in enumerate(program):
+        path = word.rpartition("=")[2]
+        is_named_so = "config" in " ".join(program[max(0, index - 1) : index + 1])
+        is_json = path.endswith(".json") and (is_named_so or len(program) == 2)
+        if is_json or path.endswith((".yaml", ".yml", ".toml")):
+            yield path
+
+
+def _hash_file(path: Path) -> str | None:
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+    return None
+
+
+def has_trained(events: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the run may have trained. Until then, a corrected command loses nothing."""
+    return any(row.get("kind") == "describe" or row.get("mode") == "restart" for row in events)
+
+
+def check_same_command(
+    own: Description, events: Sequence[Mapping[str, Any]], location: str | Path
+) -> None:
+    """Raise a ``UsageError`` with the differences, unless ``own`` is the command of the run's ``events``."""
+    stored = _read_command(events)
+    if stored and (differences := list(_list_differences(stored, own))):
+        raise UsageError(
+            f"--auto-resume continues only the same command, and {location} has another. "
+            f"{' '.join(differences)} For a new experiment, choose another --run-dir. To continue that "
+            "run with this command, start it once with --resume in place of --auto-resume."
+        )
+
+
+def _read_command(events: Sequence[Mapping[str, Any]]) -> Description | None:
+    """Return the command of the last start by a user, with the options that it has kept from earlier ones."""
+    starts = [
+        row
+        for row, following in itertools.pairwise([*events, {}])
+        if row.get("kind") == "start" and following.get("kind") != "takeover"
+    ]
+    if not starts:
+        return None
+    last = starts[-1]
+    # Before 0.9.0, a start stored neither its options as they were typed, nor its configurations.
+    command = last.get("command") or {
+        "script": last["train_script"],
+        "script_sha256": last.get("script_sha256"),
+        "arguments": mask_secrets(last["arguments"]),
+        "configurations": {},
+    }
+    if not all("command" in row for row in starts):
+        return {**command, "options": None}
+    options = {name: value for row in starts for name, value in row["command"]["options"].items()}
+    return {**command, "options": options}
+
+
+def _list_differences(stored: Description, own: Description) -> Iterator[str]:
+    # A script may be corrected where it is, or be in another place on another machine.
+    is_copy = own["script_sha256"] is not None and own["script_sha256"] == stored["script_sha256"]
+    if own["script"] != stored["script"] and not is_copy:
+        yield f"Its script is {stored['script']}, not {own['script']}."
+    if own["arguments"] != stored["arguments"]:
+        yield _contrast(_group_words(stored["arguments"]), _group_words(own["arguments"]))
+    if stored["options"] not in (None, own["options"]):
+        yield _contrast(list(stored["options"].items()), list(own["options"].items()))
+    for name, digest in stored["configurations"].items():
+        if own["configurations"].get(name, digest) != digest:
+            yield f"{name} has changed since it started."
+
+
+def _group_words(arguments: Sequence[str]) -> list[list[str]]:
+    """Keep each option with its values, so that a difference shows both."""
+    groups: list[list[str]] = []
+    for word in arguments:
+        if not groups or word.startswith("--") or "=" in word:
+            groups.append([])
+        groups[-1].append(word)
+    return groups
+
+
+def _contrast(stored: Sequence[Sequence[str]], own: Sequence[Sequence[str]]) -> str:
+    only_stored = [words for words in stored if words not in own]
+    only_own = [words for words in own if words not in stored]
+    if not (only_stored or only_own):  # The order differs.
+        only_stored, only_own = stored, own
+    had, has = (shlex.join(itertools.chain(*each)) for each in (only_stored, only_own))
+    if had and has:
+        return f"It has `{had}` where this one has `{has}`."
+    return f"It also has `{had}`." if had else f"It lacks `{has}`."
