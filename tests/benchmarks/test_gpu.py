@@ -56,6 +56,6 @@ def test_a_hang_or_a_failure_costs_only_its_own_row(tmp_path, monkeypatch):
 
     hung, crashed, sound = (json.loads((tmp_path / f"{row}.json").read_text()) for row in rows)
     assert hung["error"] == "shoal ran out of time before its end." and not is_running(hung["pid"])
-    assert crashed["error"] == "shoal exited with 1: no driver\n"
+    assert crashed["error"] == "shoal exited with 1: no driver"
     assert (sound["status"], sound["ratio"], sound["commit"]) == ("passed", 1, "abc")
     assert sound["machine"] == {"GPUs": "1 x H200"}

@@ -230,6 +230,16 @@ def test_a_copy_to_pinned_memory_arrives_only_with_a_wait():
     assert after.bytes_to_host - before.bytes_to_host == 32
 
 
+def test_an_lstm_has_the_gradients_that_it_has_on_the_cpu():
+    def differentiate(device):
+        torch.manual_seed(0)
+        model = torch.nn.LSTM(3, 4).to(device)
+        model(torch.randn(5, 2, 3).to(device))[0].square().sum().backward()
+        return [parameter.grad.cpu() for parameter in model.parameters()]
+
+    torch.testing.assert_close(differentiate("cuda"), differentiate("cpu"))
+
+
 def test_operands_must_share_a_device():
     for other in ("cpu", "cuda:1"):
         with pytest.raises(RuntimeError, match="same device"):

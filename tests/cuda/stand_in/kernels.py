@@ -8,6 +8,7 @@ Each launch tells ``races.cpp`` what it has read and written.
 import ctypes
 import functools
 import os
+import runpy
 import sys
 import threading
 import warnings
@@ -34,6 +35,8 @@ KEPT_OPERATORS = {
 SHARED_OPERATORS = ["aten::convolution", "aten::convolution_backward"]
 # Their indices may be on the CPU.
 INDEXING_OPERATORS = {"index", "_index_put_impl_"}
+# This file is loaded by its path, so it cannot import its neighbor.
+HOST_KERNELS = runpy.run_path(os.path.join(os.path.dirname(__file__), "host_kernels.py"))["KERNELS"]
 DEVICE_BIT = 1 << 60
 CPU = torch.device("cpu")
 LIBRARY_PATHS = (os.path.dirname(torch.__file__) + os.sep, __file__)
@@ -51,6 +54,7 @@ _check_access.argtypes = [
 ]
 _generator_lock = threading.Lock()
 _library = torch.library.Library("aten", "IMPL")
+_vision_library = torch.library.Library("torchvision", "IMPL")
 _own_copy = torch.library.get_kernel("aten::copy_", "CUDA")
 
 
@@ -245,83 +249,8 @@ def run_seeded(operator, generator):
             host_generator.set_state(state)
 
 
-def widen_first(operator):
-    """Only CUDA's softmax kernels take half precision and return float32."""
-
-    def run(tensor, dim, half_to_float):
-        return operator(tensor.float() if half_to_float else tensor, dim, False)
-
-    return run
-
-
-def narrow_last(operator):
-    def run(gradient, output, dim, input_dtype):
-        return operator(gradient, output, dim, gradient.dtype).to(input_dtype)
-
-    return run
-
-
-def spread_over_channels(vector, tensor):
-    return vector.view(1, -1, *[1] * (tensor.dim() - 2))
-
-
-def list_other_dimensions(tensor):
-    return [0, *range(2, tensor.dim())]
-
-
-# Only CUDA has the five kernels of SyncBatchNorm.
-def batch_norm_stats(x, eps):
-    variance, mean = torch.var_mean(x, list_other_dimensions(x), correction=0)
-    return mean, (variance + eps).rsqrt()
-
-
-def batch_norm_gather_stats(x, means, invstds, running_mean, running_var, momentum, eps, counts):
-    total = counts.sum()
-    shares = (counts / total).unsqueeze(1)
-    mean = (shares * means).sum(0)
-    variance = (shares * (invstds**-2 - eps + (means - mean) ** 2)).sum(0)
-    if running_mean is not None:
-        running_mean.lerp_(mean, momentum)
-        running_var.lerp_(variance * total / (total - 1), momentum)
-    return mean, (variance + eps).rsqrt()
-
-
-def batch_norm_elemt(x, weight, bias, mean, invstd, _eps):
-    scale = invstd if weight is None else invstd * weight
-    shift = -mean * scale if bias is None else bias - mean * scale
-    return x * spread_over_channels(scale, x) + spread_over_channels(shift, x)
-
-
-def batch_norm_backward_reduce(gradient, x, mean, invstd, *_):
-    others = list_other_dimensions(x)
-    total = gradient.sum(others)
-    product = (gradient * (x - spread_over_channels(mean, x))).sum(others)
-    return total, product, product * invstd, total.clone()
-
-
-def batch_norm_backward_elemt(gradient, x, mean, invstd, weight, total, product, counts):
-    count = counts.sum()
-    centered = x - spread_over_channels(mean, x)
-    projection = centered * spread_over_channels(invstd**2 * product / count, x)
-    scale = spread_over_channels(invstd if weight is None else invstd * weight, x)
-    return (gradient - spread_over_channels(total / count, x) - projection) * scale
-
-
-HOST_KERNELS = {
-    "batch_norm_stats": batch_norm_stats,
-    "batch_norm_gather_stats_with_counts": batch_norm_gather_stats,
-    "batch_norm_elemt": batch_norm_elemt,
-    "batch_norm_backward_reduce": batch_norm_backward_reduce,
-    "batch_norm_backward_elemt": batch_norm_backward_elemt,
-    "_softmax": widen_first(torch._softmax),
-    "_log_softmax": widen_first(torch._log_softmax),
-    "_softmax_backward_data": narrow_last(torch._softmax_backward_data),
-    "_log_softmax_backward_data": narrow_last(torch._log_softmax_backward_data),
-}
-
-
-def run_operator(name, overload, *args, **kwargs):
-    operator = getattr(getattr(torch.ops.aten, name), overload or "default")
+def run_operator(namespace, name, overload, *args, **kwargs):
+    operator = getattr(getattr(getattr(torch.ops, namespace), name), overload or "default")
     return Launch(operator).run(args, kwargs)
 
 
@@ -377,7 +306,10 @@ def install():
             namespace, _, overloaded_name = qualified_name.partition("::")
             name, _, overload = overloaded_name.partition(".")
             if namespace == "aten" and name not in KEPT_OPERATORS and not is_view(name, overload):
-                kernel = functools.partial(run, name, overload)
+                kernel = functools.partial(run, namespace, name, overload)
                 _library.m.impl(overloaded_name, "CUDA", kernel, False)
+        if "torchvision::nms" in registered:
+            kernel = functools.partial(run, "torchvision", "nms", "")
+            _vision_library.m.impl("nms", "CUDA", kernel, False)
         _library.m.impl("copy_", "CUDA", hide_from_python_modes(copy), False)
     disable_libraries()
