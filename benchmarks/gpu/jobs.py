@@ -117,7 +117,8 @@ class Job:
                 return found
             for index, code in enumerate(codes):
                 if code:
-                    output = read_tail(self._find_log(index))[-600:]
+                    lines = read_tail(self._find_log(index)).splitlines()[-8:]
+                    output = "\n".join(line[:200] for line in lines)
                     raise RowFailure(f"{self.directory.name} exited with {code}: {output}")
             if self._has_ended(codes):
                 raise RowFailure(f"{self.directory.name} ended before {what}.")
