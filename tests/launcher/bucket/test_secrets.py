@@ -1,0 +1,59 @@
+"""A run's secrets reach no object of its bucket, no file of shoal's and no message."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from shoal._support.bucket import Bucket
+from shoal.cli import main
+from shoal.testing import forked
+from shoal.testing.processes import WorkerProcesses
+from tests.launcher.bucket import server
+
+MARK = "marked-s3cret"
+SCRIPT = Path(__file__).with_name("secret_script.py")
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+@pytest.mark.ci_cases("port", "lightning")
+@pytest.mark.parametrize("kind", ["port", "transformers", "lightning"])
+def test_a_planted_secret_is_found_nowhere(kind, url, tmp_path, monkeypatch, capsys):
+    home, project = tmp_path / "home", tmp_path / "project"
+    for directory in (home / ".aws", project):
+        directory.mkdir(parents=True)
+    monkeypatch.chdir(project)
+    for path in (home / ".netrc", project / ".secrets"):
+        path.write_text(f"{MARK}-file")
+    variables = {
+        "HOME": str(home),
+        "HF_TOKEN": f"{MARK}-variable",
+        "SHOAL_TOKEN": f"{MARK}-of-the-run",
+    }
+    command = ["run", "--auto-resume", f"--run-dir={url}", *[f"--adapt={kind}"] * (kind != "port")]
+
+    output = ""
+    with WorkerProcesses(tmp_path, os.environ | variables) as processes:
+        for token in ("first", "renewed"):  # The second start resumes the finished run.
+            secrets = ["--hub_token", f"{MARK}-{token}", f"--db=sql://me:{MARK}-url@127.0.0.1/db"]
+            launcher = processes.start(
+                forked.main, [*command, str(SCRIPT), kind, *secrets], name=token
+            )
+            assert launcher.wait(280) == 0, launcher.log
+            output += launcher.log
+    assert main(["status", url]) == main(["report", url]) == 0
+    output += "".join(capsys.readouterr())
+
+    bucket = Bucket(url)
+    found = {key: bucket.read(key)[0] for key in bucket.list()}
+    found |= {str(path): path.read_bytes() for path in Path("runs").rglob("*") if path.is_file()}
+    found["output"] = output.encode()
+    # The script has had its secret, and the places that would hold it exist.
+    assert Path("out/.env").read_text() == f"{MARK}-first"
+    assert b"'--hub_token', '***'" in found["logs/w0.log"]
+    assert b"--hub_token, ***" in found["report.html"]
+    assert "external-files/out/final.pt" in found
+    assert any(key.startswith("checkpoints/files/") for key in found)
+    forms = [form for text in (MARK, server.SECRET) for form in (text, text.encode().hex())]
+    assert [name for name, data in found.items() if any(f.encode() in data for f in forms)] == []
