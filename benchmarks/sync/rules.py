@@ -32,4 +32,4 @@ def create_rule(option: str, *, updates: int, workers: int) -> SyncRule[Any]:
         return RandomLeader(**asdict(rule))
     choice = RuleChoice(impose_sync(option, RoundOptions())[0])
     choice.plan(updates=updates, workers=workers, is_final=True)
-    return choice.rule
+    return type(choice.rule)(**asdict(choice.rule))  # It leaves no key for a run to choose again.

@@ -43,7 +43,7 @@ def test_it_takes_every_registered_rule_and_the_help_lists_them(capsys):
 @pytest.mark.parametrize(
     ("text", "rule", "options"),
     [
-        ("Leader:pull=1e-1, sync-every=8", Leader(sync_every=8), {}),
+        ("Leader:pull=1e-1, sync-every=8", Leader(sync_every=8, pull=0.1), {}),
         (
             "leader:groups=machine,output=mean",
             replace(LEADER, groups="machine", global_pull=0.5, output="mean"),

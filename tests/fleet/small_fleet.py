@@ -233,6 +233,7 @@ def count(
     model = Counter(samples)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     init.setdefault("seed", 0)
+    scaling = scaling or shoal.scaling.Unscaled()
     fleet = shoal.init(model, optimizer, world=world, scaling=scaling, batch_policy=policy, **init)
     numbers = torch.arange(samples)
     steps = {} if steps is None else steps

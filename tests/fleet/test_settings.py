@@ -24,10 +24,11 @@ def resolve(overrides=None, variables=None, **arguments):
 @pytest.mark.parametrize(
     ("arguments", "overrides", "rule", "is_user_owned", "follows_growth"),
     [
-        ({}, {}, "unscaled", False, False),
+        ({}, {}, "dynamic", False, False),
         ({"scaling": Linear(reference_batch=8)}, {}, "linear", False, False),
-        ({"scheduler": "manual"}, {}, "unscaled", True, False),
-        ({}, {"lr_factor": 2.0}, "unscaled", True, False),
+        ({"scheduler": "manual"}, {}, "dynamic", True, False),
+        ({}, {"lr_factor": 2.0}, "dynamic", True, False),
+        ({"batch_policy": "split:64"}, {}, "unscaled", False, False),
         ({}, {"scaling": "auto"}, "dynamic", True, False),
         ({"scaling": Linear(reference_batch=8)}, {"scaling": "unscaled"}, "unscaled", False, False),
         ({"batch_policy": "growing:64"}, {}, "unscaled", True, True),

@@ -40,7 +40,7 @@ def trained(m, batch):
     return {"trained": (m.weight[batch].sum(), len(batch))}
 
 model = Counter()
-fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), seed=0)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), seed=0, scaling=shoal.scaling.Unscaled())
 for epoch in fleet.epochs(3):
     for batch in fleet.batches(torch.arange(64), local_batch=4):
         fleet.backward(model(batch), reduction="sum", weight=first_of_step(batch))

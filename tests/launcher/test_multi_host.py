@@ -39,7 +39,7 @@ def first_of_step(batch):
     return float(int(batch[0]) == int(order.take(at, at + 1)[0]))
 
 model = Counter()
-fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), seed=0)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), seed=0, scaling=shoal.scaling.Unscaled())
 for epoch in fleet.epochs({EPOCHS}):
     for batch in fleet.batches(torch.arange({SAMPLES}), local_batch=4):
         fleet.backward(model(batch), reduction="sum", weight=first_of_step(batch))

@@ -45,7 +45,7 @@ def body(): pass
 def between(epoch): pass
 {more}
 model = Counter()
-fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), seed=0)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), seed=0, scaling=shoal.scaling.Unscaled())
 for epoch in fleet.epochs(epochs):
     for batch in fleet.batches(data, local_batch=4, num_workers=num_workers):
         fleet.backward(model(batch), reduction="sum", weight=first_of_step(batch))

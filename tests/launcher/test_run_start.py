@@ -124,7 +124,7 @@ def test_absent_ranks_contribute_again_if_the_present_ones_do():
     [
         ({"chosen_sync": {"pull": 0.5}}, {"pull": 0.5}, None),
         ({"chosen_sync": None}, None, None),
-        ({}, {}, {}),
+        ({}, {}, None),
     ],
     ids=["chosen", "before the first update", "from 0.7"],
 )

@@ -145,7 +145,7 @@ def test_push_sum_tolerates_lost_messages() -> None:
 
 
 def test_the_outer_step_is_torchs_nesterov_sgd() -> None:
-    rule = DiLoCo(sync_every=2)
+    rule = DiLoCo(sync_every=2, outer_lr=0.7, outer_momentum=0.9)
     rows, _, _ = run(rule, workers=3, steps=8, task=Task(dtype=torch.float64))
     task, ranks = Task(dtype=torch.float64), (0, 1, 2)
     x = task.start(3)

@@ -323,7 +323,10 @@ def test_joiner_copies_source_state_without_losses() -> None:
         ({"pull": 1.5}, r"Leader expects pull to be a number in \[0, 1\]"),
         ({"global_pull": -0.1}, "expects global_pull"),
         ({"pull": nan}, "expects pull"),
-        ({"global_sync_every": 100}, "multiple of sync_every=64.*global_sync_every=128"),
+        (
+            {"sync_every": 64, "global_sync_every": 100},
+            "multiple of sync_every=64.*global_sync_every=128",
+        ),
         ({"sync_every": 0}, "expects sync_every"),
         ({"window": 0}, "expects window"),
         ({"score": "vote"}, "score must.*got 'vote'"),

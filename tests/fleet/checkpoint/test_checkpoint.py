@@ -346,6 +346,7 @@ def test_keep_lr_decides_the_resumed_learning_rate(
         run_dir=tmp_path,
         resume=True,
         keep_lr=keep_lr,
+        scaling=shoal.scaling.Unscaled(),
     )
     expected = 0.05 if keep_lr else 0.01
     assert set(run.lrs) == {expected}

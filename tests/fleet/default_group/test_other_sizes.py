@@ -244,7 +244,8 @@ def train_on_schedule(world, is_declared, accumulation=1):
     return cosine.last_epoch, read_weights(model)
 
 
-def test_a_schedule_from_the_length_is_named_or_stretched(caplog):
+def test_a_schedule_from_the_length_is_named_or_stretched(monkeypatch, caplog):
+    impose(monkeypatch, scaling="unscaled")
     start_with(2)
     script = ThreadScript(kills={1: 3})
     run_workers(2, partial(train_on_schedule, is_declared=False), script)
@@ -289,6 +290,7 @@ def train_stretched(world, directory, kind, workers, **options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     steps = 3 * len(data) // (4 * workers)
     options |= {"scheduler": SCHEDULERS[kind](optimizer, steps), "scheduler_steps": steps}
+    options["scaling"] = shoal.scaling.Unscaled()
     rates = {}
     with shoal.init(model, optimizer, world=world, run_dir=directory, **options) as fleet:
         fleet.ignore_state("rates")

@@ -1,6 +1,7 @@
 """Without an option, the rate follows the workers. The oracle is plain PyTorch."""
 
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -124,7 +125,7 @@ def test_an_optimizer_without_a_rate_trains_unscaled():
     ],
 )
 def test_the_command_names_the_planned_size(options, workers, tmp_path):
-    config = LaunchConfig(train_script=__file__, run_dir=tmp_path, **options)
+    config = LaunchConfig(train_script=Path(__file__), run_dir=tmp_path, **options)
     assert config.planned_workers == workers
 
 

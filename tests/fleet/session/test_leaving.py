@@ -31,7 +31,8 @@ def break_at(where: str, fleet: shoal.Fleet, moment: str, piece: int) -> bool:
 def breaking(world: Any, where: str, who: set[int], *, epochs: int = 2) -> dict[str, Any]:
     """Count samples; workers in ``who`` break out of the batches at ``where``."""
     model = Counter(48)
-    fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), world=world, seed=0)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    fleet = shoal.init(model, optimizer, world=world, scaling=shoal.scaling.Unscaled(), seed=0)
     pieces: list[int] = []
     for _ in fleet.epochs(epochs):
         piece, step = -1, -1
@@ -91,7 +92,13 @@ def test_one_breaks_and_the_others_go_on(where: str) -> None:
 def breaking_at_the_end(world: Any) -> dict[str, Any]:
     """Worker 1 breaks after the last step of the first epoch, which the others cannot tell."""
     model = Counter(48)
-    fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0), world=world, seed=0)
+    fleet = shoal.init(
+        model,
+        torch.optim.SGD(model.parameters(), lr=1.0),
+        world=world,
+        seed=0,
+        scaling=shoal.scaling.Unscaled(),
+    )
     scores = {}
     for epoch in fleet.epochs(2):
         for batch in fleet.batches(torch.arange(48), local_batch=4):

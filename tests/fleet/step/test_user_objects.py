@@ -186,7 +186,7 @@ class Versioned(nn.Linear):
         super()._load_from_state_dict(state, prefix, metadata, *rest)
 
 
-@pytest.mark.parametrize("options", [{}, {"sync": shoal.sync.Leader(sync_every=1, pull=0.1)}])
+@pytest.mark.parametrize("options", [{}, {"sync": shoal.sync.Leader(sync_every=1)}])
 def test_versions_extra_state_and_infinities_survive_a_resume(options: Any, tmp_path: Path) -> None:
     def make() -> Versioned:
         model = Versioned()

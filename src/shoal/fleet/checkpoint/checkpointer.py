@@ -489,6 +489,11 @@ def _find_diverged(tree: Mapping[str, Any]) -> str | None:
         if name not in exempt and not is_finite(value, allow_inf=allow_inf):
             return name
     for name, value in tree.get("extra", {}).items():
-        if name.startswith("shoal.") and not is_finite(value):
-            return "the sync rule's state"
+        if name.startswith("shoal."):
+            entries = value if isinstance(value, Mapping) else {"": value}
+            # These two hold an output model, with its masks.
+            if not all(
+                is_finite(v, allow_inf=k in ("served", "final")) for k, v in entries.items()
+            ):
+                return "the sync rule's state"
     return None if is_finite(tree.get("optimizer")) else "the optimizer's state"

@@ -622,7 +622,7 @@ class WorkerState:
         self.base.note_omitted(tree)
         state = self._match_wrappers(state)
         executor, progress = self.executor, self.progress
-        self._check_run(state)
+        self._check_run(state, from_peer=from_peer)
         self._model.match(state)
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
@@ -762,7 +762,7 @@ class WorkerState:
                 ),
             )
 
-    def _check_run(self, state: Mapping[str, Any]) -> None:
+    def _check_run(self, state: Mapping[str, Any], *, from_peer: bool) -> None:
         progress, rule = TrainingProgress(), self.executor.rule
         progress.load_state_dict(state["progress"])
         if self.given_seed not in (None, progress.seed):
@@ -773,7 +773,10 @@ class WorkerState:
         scaling = self.executor.scaling
         if scaling.is_default:  # A run that has trained without it goes on so.
             rule = Unscaled()
-        if not (scaling.is_imposed or state["rule"].get("is_default")):
+        # A resume may end the default rule, as by holding the batch. A joiner must have its peers'.
+        ends_default = not from_peer and rule == Unscaled()
+        takes_default = state["rule"].get("is_default") and (scaling.is_default or ends_default)
+        if not (scaling.is_imposed or takes_default):
             check_unchanged("scaling rule", rule.name, state["rule"]["name"])
             check_unchanged("scaling configuration", read_settings(rule), state["rule"]["settings"])
 

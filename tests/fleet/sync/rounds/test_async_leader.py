@@ -416,7 +416,9 @@ def test_divergence_is_not_declared_before_all_workers_post(fleet: Any) -> None:
 
 
 def test_groups_follow_their_own_leader_and_every_second_round_the_global_one(fleet: Any) -> None:
-    workers = fleet(4, Leader(groups=2, sync_every=10, global_sync_every=20, pull=0.5))
+    workers = fleet(
+        4, Leader(groups=2, sync_every=10, global_sync_every=20, pull=0.5, global_pull=0.1)
+    )
     for rank, worker in enumerate(workers):
         worker.follower._group_of = {f"w{n}": n // 2 for n in range(4)}
         worker.turn(8.0 * rank, loss=1.0 + rank)

@@ -160,7 +160,7 @@ def test_the_last_round_only_averages_however_the_length_is_given(loop):
     [
         DiLoCo(sync_every=4, outer_lr=0.7, outer_momentum=0.9),
         LeaderGated(sync_every=4, outer_lr=0.7, outer_momentum=0.9),
-        SparseLoCo(sync_every=4, outer_momentum=0.5, density=1.0, decay=1.0),
+        SparseLoCo(sync_every=4, outer_lr=1.0, outer_momentum=0.5, density=1.0, decay=1.0),
         SlowMo(sync_every=4, slow_lr=2.0),
         BMUF(sync_every=4, nesterov=True),
     ],

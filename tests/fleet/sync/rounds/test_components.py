@@ -136,7 +136,9 @@ def test_total_count_is_due_at_workers_times_the_period() -> None:
 
 def test_total_count_target_excludes_the_steps_since_the_last_round() -> None:
     counter = FakeStepCounter()
-    TotalCountTrigger(counter).begin(FakeRounds(Leader()), "key", {"w0": 12, "w1": 100, "w2": 3})
+    TotalCountTrigger(counter).begin(
+        FakeRounds(Leader(sync_every=64)), "key", {"w0": 12, "w1": 100, "w2": 3}
+    )
     assert counter.target == 3 * 64 - 115
 
 
