@@ -245,6 +245,8 @@ class SavedFiles:
         return True
 
     def _add_last_files(self) -> None:
+        self.notes.refresh()  # Only one of the workers saves weights, and so knows their directory.
+        self.add_outputs(self.notes.paths["place"], is_shared=True)
         if not self._is_training:
             self.add_outputs([Path.cwd()], is_shared=True)
             for path in filter(Path.is_file, list(self.from_setup)):

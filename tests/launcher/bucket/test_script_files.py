@@ -236,6 +236,16 @@ def test_weights_count_anywhere_and_so_do_the_files_beside_them(
     assert list_staying(first) == [f"../{name}" for name in [*others, "volume/old"]]
 
 
+def test_another_ranks_files_beside_the_weights_count_too(machine, read, tmp_path):
+    first = machine("first")
+    (tmp_path / "volume").mkdir()
+    for name, file in (("w0", "model.pt"), ("w1", "predictions-1.csv")):
+        with first.worker(name, outputs=(), is_restart_mode=True) as saved:
+            saved.end_setup()
+            (tmp_path / "volume" / file).write_text("1")
+    assert sorted(read(f"external-files{tmp_path}/volume")) == ["model.pt", "predictions-1.csv"]
+
+
 def test_weights_that_the_set_up_downloads_are_no_result(machine, read, tmp_path):
     first = machine("first")
     with first.worker() as saved:
