@@ -5,6 +5,7 @@ from itertools import product
 from pathlib import Path
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from torch.torch_version import TorchVersion
 
@@ -69,7 +70,22 @@ def test_checkpoint_resumes(release, mode, workers):
     expected = load_result("resumed_runs", release)[f"{mode}-{workers}"]
     program = "rounded_weights.py" if mode == "local_sgd" and workers > 1 else "train.py"
     found = scenarios.resume_training(mode, workers, str(scenarios.PROGRAMS / program))
+    if mode.startswith("sparse_loco"):
+        found, expected = map(subtract_classes, (found, expected))
     assert_matches(found, expected)
+
+
+def subtract_classes(result):
+    """Replace the last layer's two rows by their difference, which is all that a prediction depends on.
+
+    The two classes' updates are each other's negatives. Where top-k has room for only one of such a pair,
+    rounding chooses it. Either choice changes the difference by the same amount.
+    """
+    model = dict(result["model"])
+    for name in ("3.weight", "3.bias"):
+        first, second = np.array(model[name])
+        model[name] = (first - second).tolist()
+    return result | {"model": model}
 
 
 @pytest.mark.parametrize(
