@@ -27,10 +27,10 @@ for _ in fleet.epochs(3):
 """
 
 
-def check(script, directory, *options):
+def check(script, directory, options=""):
     (directory / "train.py").write_text(script)
-    output = run([*SHOAL, "check", "--json", *options, "train.py"], directory, gpus=1)
-    return json.loads(output.splitlines()[-1])
+    run(f"python -m shoal check --json {options} train.py > report.json", directory, gpus=1)
+    return json.loads((directory / "report.json").read_text())
 
 
 def test_the_refusal_of_a_second_worker_names_an_option_that_works(tmp_path):
