@@ -33,7 +33,8 @@ run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
-  --all-output --no-fork --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
+  --all-output --no-fork --share-gpus --nproc-per-node --nnodes --standalone --rdzv-endpoint
+  --rdzv-backend --rdzv-id
   --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule --batch-growth
   --scaling --batch-policy --local-batch --signals-to-handle --gather-machines --trust-resume-from --adapt
   --sync --world-size
