@@ -31,7 +31,10 @@ LIBRARIES = ("transformers", "accelerate", "peft", "lightning", "torchvision")
 
 @dataclass(frozen=True)
 class Stage:
-    """Rows that run side by side if there are enough cores. Each may take ``seconds``."""
+    """Rows that run side by side if there are enough cores.
+
+    Each may take ``seconds``, and the time that the earlier stages of its part have left.
+    """
 
     seconds: float
     rows: Mapping[str, Callable[[Bench], None]]
@@ -40,8 +43,12 @@ class Stage:
 # The limits of each part add up to six minutes. A row that is timed has a stage of its own.
 PARTS = {
     "failures": (
-        Stage(230, {name: partial(failures.survive, name) for name in failures.TRAININGS}),
-        Stage(130, {"ten-kills": failures.measure_memory}),
+        Stage(130, {name: partial(failures.survive, name) for name in ("port", "fsdp2", "leader")}),
+        Stage(
+            130,
+            {name: partial(failures.survive, name) for name in ("trainer", "lightning", "diloco")},
+        ),
+        Stage(100, {"ten-kills": failures.measure_memory}),
     ),
     "speed": (
         Stage(50, {"small": partial(speed.time_steps, "small")}),
@@ -61,17 +68,13 @@ PARTS = {
 }
 
 
-def select_stages(names: Sequence[str]) -> list[Stage]:
-    """Return the stages of these parts and rows, in the order of :data:`PARTS`."""
-    rows = [row for stages in PARTS.values() for stage in stages for row in stage.rows]
-    if unknown := [name for name in names if name not in (*PARTS, *rows)]:
-        sys.exit(f"Unknown part or row {unknown[0]!r}. Choose from {', '.join([*PARTS, *rows])}.")
-    selected = []
-    for part, stages in PARTS.items():
-        for stage in stages:
-            chosen = {row: run for row, run in stage.rows.items() if part in names or row in names}
-            selected.append(Stage(stage.seconds, chosen))
-    return selected
+def select_rows(names: Sequence[str]) -> set[str]:
+    """Return the rows that these names of parts and rows stand for."""
+    parts = {part: [row for stage in PARTS[part] for row in stage.rows] for part in PARTS}
+    known = parts | {row: [row] for rows in parts.values() for row in rows}
+    if unknown := [name for name in names if name not in known]:
+        sys.exit(f"Unknown part or row {unknown[0]!r}. Choose from {', '.join(known)}.")
+    return {row for name in names for row in known[name]}
 
 
 def run_row(measure: Callable[[Bench], None], bench: Bench) -> dict[str, object]:
@@ -126,14 +129,13 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
 def main(words: Sequence[str]) -> int:
     """Return 1 if a row has failed."""
     arguments = parse_arguments(words)
-    stages = select_stages(arguments.rows.split(","))
+    chosen = select_rows(arguments.rows.split(","))
     commit = arguments.commit or read_commit()
     machine, gpus = describe_machine()
     out = arguments.out or ROOT / "results" / "gpu"
     out.mkdir(parents=True, exist_ok=True)
 
-    def run_and_write(stage: Stage, name: str) -> bool:
-        seconds = stage.seconds * (QUICK_TIME_FACTOR if arguments.quick else 1)
+    def run_and_write(stage: Stage, seconds: float, name: str) -> bool:
         directory = Path(tempfile.mkdtemp(prefix=f"shoal-gpu-{name}-"))
         row = run_row(stage.rows[name], Bench(directory, gpus, seconds, is_tiny=arguments.quick))
         print(f"{name}: {json.dumps(row)}", flush=True)
@@ -143,7 +145,13 @@ def main(words: Sequence[str]) -> int:
 
     passed: list[bool] = []
     with ThreadPoolExecutor(max(1, available_cpus() // CORES_PER_ROW)) as pool:
-        for stage in stages:
-            passed += pool.map(partial(run_and_write, stage), stage.rows)
+        for stages in PARTS.values():
+            end = time.monotonic()
+            for stage in stages:
+                own_seconds = stage.seconds * (QUICK_TIME_FACTOR if arguments.quick else 1)
+                end += own_seconds
+                seconds = max(own_seconds, end - time.monotonic())
+                names = [name for name in stage.rows if name in chosen]
+                passed += pool.map(partial(run_and_write, stage, seconds), names)
     print(f"{passed.count(True)} passed, {passed.count(False)} failed. The rows are in {out}.")
     return 0 if all(passed) else 1

@@ -13,7 +13,16 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from benchmarks.gpu.jobs import SCRIPTS, SHOAL, TORCHRUN, Bench, Job, RowFailure, find_free_port
+from benchmarks.gpu.jobs import (
+    SCRIPTS,
+    SHOAL,
+    TORCHRUN,
+    Bench,
+    Job,
+    Note,
+    RowFailure,
+    find_free_port,
+)
 
 MACHINES = 2
 LOCAL_BATCH = 8
@@ -99,22 +108,30 @@ class DisturbedRun:
         self.job.wait_for_end()
         self._bench.values["warnings"] = self.job.list_warnings()
         summary = json.loads((self.job.directory / "run-0" / "summary.json").read_text())
-        # Under a sync rule, the samples of a lost worker's round are trained again.
-        counts = ["samples_missed"] + ["samples_repeated"] * (not self._training.has_sync_rule)
-        if wrong := {name: summary[name] for name in counts if summary[name]}:
+        # The summary takes a worker that has raised for a survivor that failed.
+        raised = sum(kind in ("assertion", "out-of-memory") for kind, _ in self._faults)
+        limits = {"restarts_of_survivors": raised, "samples_missed": 0}
+        if not self._training.has_sync_rule:  # There, a lost worker's round is trained again.
+            limits["samples_repeated"] = 0
+        if wrong := {name: summary[name] for name in limits if summary[name] > limits[name]}:
             raise RowFailure(f"The summary has {wrong}.")
         self._check_survivors()
 
     def _follow_fault(self, index: int, kind: str, machine: int) -> float:
         job = self.job
         fault = job.wait_for(lambda: job.read_notes("fault")[index:], f"fault {index} ({kind})")[0]
-        if kind == "silence":
-            job.freeze(machine)
+        if kind != "silence":
+            return self._measure_pause(fault)
+        with job.vanishing(machine):
             self._start_machine(MACHINES)
+            return self._measure_pause(fault)
+
+    def _measure_pause(self, fault: Note) -> float:
+        job = self.job
         reached = max(one["step"] for one in job.read_notes("step") if one["time"] < fault["time"])
         later = job.wait_for(
             lambda: [note for note in job.read_notes("step") if note["step"] > reached],
-            f"a step after fault {index} ({kind})",
+            f"a step after the fault {fault['fault']}",
         )
         return later[0]["time"] - fault["time"]
 
@@ -126,7 +143,7 @@ class DisturbedRun:
         replacements = len({note["pid"] for note in steps}) - MACHINES * workers
         self._bench.values["replacements"] = replacements
         # A spare shard starts again when the others go on without it.
-        if replacements < lost or (replacements > lost and workers == 1):
+        if not lost <= replacements <= lost + (workers - 1) * len(self._faults):
             raise RowFailure(f"The faults ended {lost} workers, but {replacements} have joined.")
 
 
@@ -166,7 +183,10 @@ def survive(name: str, bench: Bench) -> None:
 
 
 def measure_memory(bench: Bench) -> None:
-    """Compare the survivor's GPU before the first kill and after the last, each time with its peer."""
+    """Compare the survivor's GPU before the first kill and after the last, each time with its peer.
+
+    ``whole_gpu_mb`` has NCCL's buffers too, and the peer's memory if the two share the GPU.
+    """
     run = DisturbedRun(bench, TRAININGS["port"], [("kill", 1)] * KILLS, KILL_STEPS)
     run.finish()
     first_kill = run.job.read_notes("fault")[0]["time"]

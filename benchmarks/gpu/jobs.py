@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,12 +19,14 @@ import psutil
 from benchmarks.launch import MALLOC_SETTINGS, environment
 from shoal._support.fs import read_tail
 from shoal._support.journal import read
+from shoal._support.processes import STACK_SIGNAL
 
 SCRIPTS = Path(__file__).with_name("scripts")
 TORCHRUN = ("-m", "torch.distributed.run")
 SHOAL = ("-m", "shoal", "run")
 _POLL_SECONDS = 0.02
 _EXIT_SECONDS = 10.0
+_STACK_SECONDS = 1.0
 _VARIABLES = {
     **MALLOC_SETTINGS,
     "HF_HUB_OFFLINE": "1",
@@ -123,6 +125,7 @@ class Job:
             if self._has_ended(codes):
                 raise RowFailure(f"{self.directory.name} ended before {what}.")
             if time.monotonic() > self._bench.deadline:
+                self._dump_stacks()
                 raise RowFailure(f"{self.directory.name} ran out of time before {what}.")
             time.sleep(_POLL_SECONDS)
 
@@ -133,20 +136,34 @@ class Job:
 
         self.wait_for(has_succeeded, "its end")
 
-    def freeze(self, index: int) -> None:
-        """Stop a launcher and its workers. Their connections stay open, as if their machine had vanished."""
-        self._frozen.append(self._launchers[index])
-        _signal_tree(self._launchers[index], signal.SIGSTOP)
+    @contextlib.contextmanager
+    def vanishing(self, index: int) -> Iterator[None]:
+        """Freeze a launcher and its workers during the block, with open connections. Then kill them."""
+        launcher = self._launchers[index]
+        self._frozen.append(launcher)
+        processes = _list_tree(launcher)
+        _send(processes, signal.SIGSTOP)
+        yield
+        _send(
+            processes, signal.SIGKILL
+        )  # A frozen process's kernel would go on waiting on the GPU.
 
     def kill(self) -> None:
         """End all processes, and wait until they have freed their memory for the next job."""
-        processes = [each for one in self._launchers for each in _signal_tree(one, signal.SIGKILL)]
+        processes = [each for launcher in self._launchers for each in _list_tree(launcher)]
+        _send(processes, signal.SIGKILL)
         deadline = time.monotonic() + _EXIT_SECONDS
         while any(map(_is_alive, processes)) and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
         for launcher in self._launchers:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 launcher.wait(1)
+
+    def _dump_stacks(self) -> None:
+        """Have shoal's workers write their stacks to their logs."""
+        for launcher in self._launchers:
+            _send(_list_tree(launcher)[1:], STACK_SIGNAL)
+        time.sleep(_STACK_SECONDS)
 
     def _poll(self) -> list[int | None]:
         return [0 if one in self._frozen else one.poll() for one in self._launchers]
@@ -159,16 +176,18 @@ class Job:
         return self.directory / f"launcher-{index}.log"
 
 
-def _signal_tree(launcher: subprocess.Popen[bytes], number: int) -> list[psutil.Process]:
-    """Signal a launcher and its descendants, which have process groups of their own. Return them."""
+def _list_tree(launcher: subprocess.Popen[bytes]) -> list[psutil.Process]:
+    """Return a launcher and its descendants, which have process groups of their own."""
     if launcher.poll() is not None:
         return []
     root = psutil.Process(launcher.pid)
-    processes = [root, *root.children(recursive=True)]
+    return [root, *root.children(recursive=True)]
+
+
+def _send(processes: Sequence[psutil.Process], number: int) -> None:
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.send_signal(number)
-    return processes
 
 
 def _is_alive(process: psutil.Process) -> bool:

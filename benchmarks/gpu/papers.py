@@ -18,21 +18,24 @@ RECIPES = (
     "lstm-lm1b",
     "transformer-lm1b",
 )
+_SEARCH_KEYS = ("is_one_by_one", "engine", "steps_to_result", "seconds")
 
 
 def time_study(bench: Bench) -> None:
     job = bench.create_job("study")
     job.start([SCRIPTS / "study.py"])
-    job.wait_for_end()
-    searches = job.read_notes("engine")
+    try:
+        job.wait_for_end()
+    finally:
+        searches = job.read_notes("engine")
+        bench.values["searches"] = [
+            {key: search[key] for key in _SEARCH_KEYS} for search in searches
+        ]
     ours = [search for search in searches if not search["is_one_by_one"]]
     theirs = [search for search in searches if search["is_one_by_one"]]
     seconds = ([search["seconds"] for search in side] for side in (ours, theirs))
     row = paired("study", "seconds", *seconds, peer="one by one")
     assert row.theirs is not None and row.ratio is not None and row.interval is not None
-    steps = [[search["steps_to_result"] for search in side] for side in (ours, theirs)]
-    bench.values["engines"] = [search["engine"] for search in ours]
-    bench.values["steps_to_result"] = {"shoal": steps[0], "one_by_one": steps[1]}
     bench.values["search_seconds"] = {
         "shoal": round(row.ours, 2),
         "one_by_one": round(row.theirs, 2),
@@ -40,7 +43,7 @@ def time_study(bench: Bench) -> None:
         "interval": [round(bound, 3) for bound in row.interval],
         "pairs": row.pairs,
     }
-    if None in steps[0] + steps[1]:
+    if any(search["steps_to_result"] is None for search in searches):
         raise RowFailure("A search has not reached its goal.")
 
 

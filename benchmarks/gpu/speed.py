@@ -18,7 +18,7 @@ from shoal.launcher.rundir import read_events
 SIDES = ("shoal", "torchrun")
 PAIRS = 7
 WARM_UP_STEPS = 20
-CHECKPOINT_SECONDS = 8
+CHECKPOINT_SECONDS = 20
 SAVE_STEP = 20
 
 
@@ -73,8 +73,9 @@ def time_steps(name: str, bench: Bench) -> None:
     pairs = 2 if bench.is_tiny else PAIRS
     block_steps = 1 if bench.is_tiny else training.block_steps
     plan = {"warm_up_steps": 2 if bench.is_tiny else WARM_UP_STEPS, "block_steps": block_steps}
-    # A worker that waits for its turn has not hung.
-    options = {"shoal": ["--hang-seconds=3600"], "torchrun": []}
+    # A worker that waits for its turn has not hung. Checkpoints have a row of their own.
+    options = {"shoal": ["--hang-seconds=3600", "--checkpoint-every=3600"], "torchrun": []}
+    bench.values["ranks"] = bench.gpus
     started = time.time()
     jobs = {side: start(bench, side, training, options[side], **plan) for side in SIDES}
     warm = {side: _await_blocks(job, 0)["time"] - started for side, job in jobs.items()}
@@ -112,11 +113,17 @@ def time_checkpoint_and_kill(bench: Bench) -> None:
         steps = job.read_notes("step")
         times = [note["time"] for note in steps if note["rank"] == 0][SAVE_STEP // 4 :]
         gaps = [later - earlier for earlier, later in pairwise(times)]
-        pauses[side] = max(gaps) - statistics.median(gaps)
-        bench.values[f"{side}_step_seconds"] = round(statistics.median(gaps), 3)
-        bench.values[f"{side}_checkpoint_pause_seconds"] = round(pauses[side], 3)
+        step_seconds = statistics.median(gaps[: SAVE_STEP // 2])
+        pauses[side] = max(gaps) - step_seconds
+        values = {
+            "step_seconds": round(step_seconds, 3),
+            "longest_pause_seconds": round(pauses[side], 3),
+            # This includes the steps that a write in the background has slowed.
+            "lost_seconds": round(sum(gaps) - len(gaps) * step_seconds, 2),
+        }
+        bench.values[side] = values
         recoveries[side] = _time_kill(job, max(steps, key=lambda note: note["rank"])["pid"])
-        bench.values[f"{side}_kill_to_step_seconds"] = round(recoveries[side], 2)
+        values["kill_to_step_seconds"] = round(recoveries[side], 2)
         job.kill()
         shutil.rmtree(job.directory)  # The other side needs the space.
     bench.values["checkpoint_pause_ratio"] = round(pauses["shoal"] / pauses["torchrun"], 3)
@@ -130,7 +137,7 @@ def _train_past_checkpoint(bench: Bench, side: str) -> Job:
             bench, side, training, ["--max-restarts=1"], save_step=SAVE_STEP, notes_steps=True
         )
     else:
-        options = [f"--checkpoint-every={CHECKPOINT_SECONDS}"]
+        options = [f"--checkpoint-every={3 if bench.is_tiny else CHECKPOINT_SECONDS}"]
         job = start(bench, side, training, options, notes_steps=True)
 
         def has_checkpoint() -> bool:

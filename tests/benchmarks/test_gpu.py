@@ -5,7 +5,7 @@ import json
 import pytest
 
 from benchmarks.gpu import command
-from benchmarks.gpu.command import PARTS, Stage, select_stages
+from benchmarks.gpu.command import PARTS, Stage, select_rows
 from benchmarks.gpu.jobs import Bench
 from tests.launcher.supervised import is_running
 
@@ -22,10 +22,9 @@ def test_no_part_takes_over_six_minutes():
 
 
 def test_parts_and_rows_are_chosen_by_name():
-    chosen = [row for stage in select_stages(["study", "large"]) for row in stage.rows]
-    assert chosen == ["lora-7b", "checkpoint-1b", "study"]
+    assert select_rows(["study", "large"]) == {"lora-7b", "checkpoint-1b", "study"}
     with pytest.raises(SystemExit, match=r"'gtp2'.*gpt2"):
-        select_stages(["gtp2"])
+        select_rows(["gtp2"])
 
 
 def test_workers_take_the_visible_gpus_in_turn(tmp_path, monkeypatch):
@@ -51,6 +50,7 @@ def test_a_hang_or_a_failure_costs_only_its_own_row(tmp_path, monkeypatch):
     rows = {"hang": hang, "crash": crash, "sound": lambda bench: bench.values.update(ratio=1)}
     monkeypatch.setattr(command, "PARTS", {"part": [Stage(60, rows)]})
     monkeypatch.setattr(command, "describe_machine", lambda: ({"GPUs": "1 x H200"}, 1))
+    monkeypatch.setattr("benchmarks.gpu.jobs._STACK_SECONDS", 0)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     assert command.main([f"--out={tmp_path}", "--commit=abc"]) == 1
 

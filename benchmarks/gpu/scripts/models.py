@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-# Width, layers, heads and the MLP's width. The larger two have 1.1 B and 6.7 B parameters.
+# Width, layers, heads and the MLP's width. The larger two have 1.0 B and 6.7 B parameters.
 LLAMAS = {
     "llama-small": (32, 1, 2, 64),
-    "llama-1b": (2048, 22, 32, 5120),
+    "llama-1b": (2048, 18, 32, 5120),
     "llama-7b": (4096, 32, 32, 11008),
 }
 TOKENS = 256

@@ -72,6 +72,7 @@ class Probe:
         self._machine = int(os.environ.get("BENCH_MACHINE", "0"))
         self._step = 0
         self._full_steps = 0
+        self._short_steps = 0
         self._block_start = 0.0
 
     def begin_step(self, step: int) -> None:
@@ -101,12 +102,13 @@ class Probe:
         self._block_start = time.perf_counter()
 
     def _wait_for_replacements(self) -> None:
-        """Train slowly while workers are missing, so that steps are left for the later faults."""
+        """Train ever more slowly while workers are missing, so that steps are left for the later faults."""
         if dist.get_world_size() == self._plan.workers:
             self._full_steps += 1
+            self._short_steps = 0
             free_bytes, total_bytes = torch.cuda.mem_get_info()
             memory = {
-                "device_mb": round((total_bytes - free_bytes) / 1e6, 1),
+                "whole_gpu_mb": round((total_bytes - free_bytes) / 1e6, 1),
                 "tensors_mb": round(torch.cuda.memory_allocated() / 1e6, 1),
             }
             note(machine=self._machine, memory=memory)
@@ -114,7 +116,9 @@ class Probe:
         self._full_steps = 0
         # The step that is repeated belongs to the pause.
         if self._step > max(_list_fault_steps(), default=0):
-            time.sleep(4 if self._plan.is_tiny else 0.7)
+            first_seconds = 1.5 if self._plan.is_tiny else 0.5
+            time.sleep(min(4, first_seconds * 1.1**self._short_steps))
+            self._short_steps += 1
 
     def fail_if_due(self) -> None:
         earlier = _list_fault_steps()

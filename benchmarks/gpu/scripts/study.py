@@ -45,7 +45,7 @@ def search(seed: int, *, is_small: bool, is_one_by_one: bool) -> dict[str, objec
         started = time.perf_counter()
         StudyRunner(directory, spec, "bench", torch.device("cuda", 0)).work()
         return {
-            "seconds": time.perf_counter() - started,
+            "seconds": round(time.perf_counter() - started, 2),
             "is_one_by_one": is_one_by_one,
             "engine": directory.engine_of(key.curve, key.global_batch)["engine"],
             "steps_to_result": directory.end_of(key)["goals"][-1]["steps"],
