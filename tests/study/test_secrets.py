@@ -69,7 +69,7 @@ def test_a_study_that_has_stored_its_secret_continues_unchanged(spec):
 def test_no_file_or_message_about_a_script_has_its_secret(capfd, monkeypatch):
     checking = f"import sys\nassert sys.argv[2] {IS_SECRET}\nprint(sys.argv)\n"
     Path("train.py").write_text(checking + (PROGRAMS / "studied.py").read_text())
-    script = ["train.py", "--hub_token", SECRET]
+    script = ["train.py", "--", "--hub_token", SECRET]
     timing = ["--step-seconds=0.01", "--local-batch=8", "--link=100gbe"]
     study = ["study", "run", "--goal=loss<0.3", "--processes=1", "--confirm=0", "--trials=4"]
     for command in (
@@ -77,9 +77,9 @@ def test_no_file_or_message_about_a_script_has_its_secret(capfd, monkeypatch):
         [*study, *script],
         ["advise", *timing, "studies/train"],
         ["advise", *timing, "--max-workers=2", *script],
-        ["run", "--advice=studies/train", *script],
+        ["run", "--advice=studies/train", "train.py", *script[2:]],
         ["status", "runs/train-1"],
-        ["check", "--steps=3", *script],
+        ["check", "--steps=4", "train.py", *script[2:]],
     ):
         monkeypatch.delenv(SECRETS_VARIABLE, raising=False)
         assert main(command) == 0, command

@@ -64,10 +64,19 @@ def has_trained(events: Sequence[Mapping[str, Any]]) -> bool:
 
 
 def check_same_command(
-    own: Description, events: Sequence[Mapping[str, Any]], location: str | Path
+    own: Description,
+    events: Sequence[Mapping[str, Any]],
+    location: str | Path,
+    *,
+    is_joining: bool = False,
 ) -> None:
-    """Raise a ``UsageError`` with the differences, unless ``own`` is the command of the run's ``events``."""
+    """Raise a ``UsageError`` with the differences, unless ``own`` is the command of the run's ``events``.
+
+    A machine that ``is_joining`` an active run gets the options that it omits from that run.
+    """
     stored = _read_command(events)
+    if stored and is_joining:
+        own = {**own, "options": (stored["options"] or {}) | own["options"]}
     if stored and (differences := list(_list_differences(stored, own))):
         raise UsageError(
             f"--auto-resume continues only the same command, and {location} has another. "
