@@ -10,6 +10,7 @@ import sys
 import time
 
 import shoal
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.client import ControlClient
 
 step = shoal.Fleet.step
@@ -23,7 +24,7 @@ def step_and_die(fleet):
 def step_and_stop(fleet):
     is_committed = step(fleet)
     os.kill(os.getppid(), signal.SIGTERM)
-    supervisor = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+    supervisor = ControlClient(worker_env.control_address, worker_env.token)
     while not supervisor.call("status")["stopping"]:
         time.sleep(0.05)
     time.sleep(0.05)  # Keeps the remaining steps slow, until the workers have the request.

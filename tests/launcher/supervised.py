@@ -32,6 +32,7 @@ WORKER = (
     + """
 import os, time
 from pathlib import Path
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.supervisor_client import connect
 
@@ -43,7 +44,7 @@ link.event({"kind": "through", "trained": link.trained(), "joins": link.joins()}
 
 def leave():
     link.close()
-    client = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+    client = ControlClient(worker_env.control_address, worker_env.token)
     sys.exit(75 if client.call("status")["stopping"] else 0)
 
 def report(step, phase="compute"):

@@ -99,10 +99,11 @@ import os, signal, time
 from pathlib import Path
 import torch
 import shoal
+from shoal._support.worker_env import worker_env
 from shoal.distributed.control.client import ControlClient
 
 here, name = Path(__file__).parent, os.environ["SHOAL_WORKER"]
-control = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+control = ControlClient(worker_env.control_address, worker_env.token)
 while name == "w2" and not (here / "left-w0").exists():
     time.sleep(0.05)
 model = torch.nn.Linear(2, 1)

@@ -223,7 +223,7 @@ def test_the_guard_suspends_workers_until_the_launcher_extends_their_time(tmp_pa
     (tmp_path / "idle.py").write_text("import signal; signal.pause()")
     manager = ProcessManager(sys.executable)
     try:
-        directory = manager.create_directory()
+        directory = manager.directory
         environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
         child = manager.start("-m", ["idle"], environment, tmp_path / "log")
         manager.allow_until(time.monotonic())

@@ -59,7 +59,7 @@ def test_complete_run(run, tmp_path):
 def test_killed_workers_shared_memory_is_freed(run):
     publishes = WORKER + (
         "from shoal.distributed.transfer.leftovers import FOLDER, new_name\n"
-        "path = FOLDER / new_name(os.environ['SHOAL_TOKEN'])\n"
+        "path = FOLDER / new_name(worker_env.token)\n"
         "path.write_bytes(b'weights')\n"
         "link.event({'kind': 'note', 'path': str(path)})\n"
         "train()\n"
@@ -502,7 +502,8 @@ def test_worker_of_other_versions_is_refused(run):
 
 
 def test_worker_with_another_token_is_refused(run):
-    other = WORKER.replace("link = connect()", "os.environ['SHOAL_TOKEN'] = 'x'\nlink = connect()")
+    another = "del os.environ['SHOAL_TOKEN_FILE']; os.environ['SHOAL_TOKEN'] = 'x'"
+    other = WORKER.replace("link = connect()", f"{another}\nlink = connect()")
     one = run(other)
     assert one.wait() == 2
     assert "token does not match" in one.err

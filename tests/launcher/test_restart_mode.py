@@ -30,7 +30,7 @@ while not (here / "finish").exists():
 RESUME = ("--resume-args", "--load {checkpoint} --at={step}")
 REPORTS_STEPS = """
 from shoal.distributed.control.client import ControlClient
-client = ControlClient(start['SHOAL_CONTROL'], start['SHOAL_TOKEN'])
+client = ControlClient(start['SHOAL_CONTROL'], open(start['SHOAL_TOKEN_FILE']).read())
 client.call('script_progress', {'name': start['SHOAL_WORKER'], 'steps': 5, 'writes': 0})
 """
 
@@ -253,7 +253,7 @@ def test_another_machine_takes_over(run, tmp_path, signum):
 def test_without_a_declaration_nothing_is_restarted(run):
     reports = (
         "from shoal.distributed.control.client import ControlClient\n"
-        "client = ControlClient(start['SHOAL_CONTROL'], start['SHOAL_TOKEN'])\n"
+        "client = ControlClient(start['SHOAL_CONTROL'], open(start['SHOAL_TOKEN_FILE']).read())\n"
         "client.call('process_group', {'name': start['SHOAL_WORKER']})\n"
         "client.call('script_progress', {'name': start['SHOAL_WORKER'], 'steps': 5, 'writes': 0})"
     )

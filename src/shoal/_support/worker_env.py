@@ -6,6 +6,7 @@ them through :data:`worker_env`. Scripts read some of them too, so their names d
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +15,7 @@ from shoal.errors import UsageError
 
 CONTROL_VARIABLE = "SHOAL_CONTROL"
 TOKEN_VARIABLE = "SHOAL_TOKEN"
+TOKEN_FILE_VARIABLE = "SHOAL_TOKEN_FILE"
 WORKER_VARIABLE = "SHOAL_WORKER"
 ADVERTISE_VARIABLE = "SHOAL_ADVERTISE"
 PATIENCE_VARIABLE = "SHOAL_PATIENCE_SECONDS"
@@ -35,6 +37,11 @@ RESUME_ARGUMENTS_VARIABLE = "SHOAL_ADDS_ARGUMENTS"
 
 COMMON_VARIABLES = (START_SEED_VARIABLE, ADAPT_VARIABLE, RESUME_ARGUMENTS_VARIABLE)
 """These are equal for all workers of a fork server, so its imports may read them."""
+
+
+@functools.cache  # A long run can outlast a temporary file.
+def _read_token(path: Path) -> str:
+    return path.read_text()
 
 
 class WorkerEnvironment:
@@ -68,7 +75,9 @@ class WorkerEnvironment:
 
     @property
     def token(self) -> str:
-        """The run's secret."""
+        """The run's secret. A worker has it in a file, because scripts log their environment."""
+        if path := self._read_path(TOKEN_FILE_VARIABLE):
+            return _read_token(path)
         return self._variables.get(TOKEN_VARIABLE, "")
 
     @property
@@ -78,8 +87,12 @@ class WorkerEnvironment:
 
     def check_connection(self) -> None:
         """Raise ``UsageError`` unless the address, the token and the name are all set."""
-        required = (CONTROL_VARIABLE, TOKEN_VARIABLE, WORKER_VARIABLE)
-        if missing := [name for name in required if not self._variables.get(name)]:
+        required = {
+            CONTROL_VARIABLE: self.control_address,
+            TOKEN_VARIABLE: self.token,
+            WORKER_VARIABLE: self.name,
+        }
+        if missing := [name for name, value in required.items() if not value]:
             raise UsageError(
                 f"Missing environment variables: {', '.join(missing)}. Start workers with `shoal run`."
             )

@@ -34,6 +34,7 @@ from shoal._support.worker_env import (
     RUN_FILES_VARIABLE,
     START_SEED_VARIABLE,
     SUPERVISOR_FILE_VARIABLE,
+    TOKEN_FILE_VARIABLE,
     TOKEN_VARIABLE,
     WORKER_VARIABLE,
 )
@@ -145,7 +146,7 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
         self._endpoint = endpoint
         lease = str(endpoint.lease or "")
         if may_change and self._file is None:
-            self._file = self._process_manager.create_directory() / "supervisor.json"
+            self._file = self._process_manager.directory / "supervisor.json"
         if self._file is not None:
             write_json(self._file, {"address": endpoint.address, "lease": lease}, fsync=False)
         self._variables = (
@@ -256,6 +257,7 @@ def build_environment(
         PATIENCE_VARIABLE: str(config.patience_seconds),
     }
     optional = (
+        TOKEN_FILE_VARIABLE,
         RESUME_VARIABLE,
         GROUP_VARIABLE,
         REPLICA_SIZE_VARIABLE,

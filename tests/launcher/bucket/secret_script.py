@@ -9,6 +9,8 @@ from torch import nn
 
 kind, _, token, *_ = sys.argv[1:]
 print("started with", sys.argv, dict(os.environ))
+os.system("env | grep ^SHOAL_")
+Path("settings.txt").write_text(str({k: v for k, v in os.environ.items() if "SHOAL" in k}))
 DATA = torch.arange(32.0).view(8, 4) / 32
 
 

@@ -31,14 +31,14 @@ def test_a_planted_secret_is_found_nowhere(kind, url, tmp_path, monkeypatch, cap
         "HF_TOKEN": f"{MARK}-variable",
         "SHOAL_TOKEN": f"{MARK}-of-the-run",
     }
-    command = ["run", "--auto-resume", f"--run-dir={url}", *[f"--adapt={kind}"] * (kind != "port")]
+    command = ["run", f"--run-dir={url}", *[f"--adapt={kind}"] * (kind != "port")]
 
     output = ""
     with WorkerProcesses(tmp_path, os.environ | variables) as processes:
-        for token in ("first", "renewed"):  # The second start resumes the finished run.
+        for token, how in [("first", "--auto-resume"), ("renewed", "--resume")]:
             secrets = ["--hub_token", f"{MARK}-{token}", f"--db=sql://me:{MARK}-url@127.0.0.1/db"]
             launcher = processes.start(
-                forked.main, [*command, str(SCRIPT), kind, *secrets], name=token
+                forked.main, [*command, how, str(SCRIPT), kind, *secrets], name=token
             )
             assert launcher.wait(280) == 0, launcher.log
             output += launcher.log
@@ -52,6 +52,7 @@ def test_a_planted_secret_is_found_nowhere(kind, url, tmp_path, monkeypatch, cap
     # The script has had its secret, and the places that would hold it exist.
     assert Path("out/.env").read_text() == f"{MARK}-first"
     assert b"'--hub_token', '***'" in found["logs/w0.log"]
+    assert b"SHOAL_WORKER=w0" in found["logs/w0.log"] and "external-files/settings.txt" in found
     assert b"--hub_token, ***" in found["report.html"]
     assert "external-files/out/final.pt" in found
     assert any(key.startswith("checkpoints/files/") for key in found)

@@ -16,12 +16,14 @@ import tempfile
 import termios
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from types import FrameType
 from typing import IO, TextIO
 
+from shoal._support.fs import atomic_write
 from shoal._support.processes import SCHEDULER_SIGNALS, LoggedTerminal
+from shoal._support.worker_env import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from shoal.distributed.transfer.leftovers import sweep
 from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.launcher.worker.exit_line import read_until_exit
@@ -70,6 +72,8 @@ class ProcessManager:
         stream = self._stream if is_worker else None
         command = [self._python, program if program == "-m" else str(HERE / program), *arguments]
         environment = {**environment, PARENT_VARIABLE: str(os.getpid())}
+        if token := environment.pop(TOKEN_VARIABLE, None):
+            environment[TOKEN_FILE_VARIABLE] = str(self._store_token(token))
         stdin = None if stream else subprocess.DEVNULL
         terminal = None
         with contextlib.ExitStack() as cleanup:
@@ -109,8 +113,9 @@ class ProcessManager:
         """Have the children suspended from this monotonic time until a later one is set. Thread-safe."""
         self._notify_guard("=", deadline)
 
-    def create_directory(self) -> Path:
-        """Return a private directory on the local disk, which is removed however the launcher ends."""
+    @cached_property
+    def directory(self) -> Path:
+        """A private directory on the local disk, which is removed however the launcher ends."""
         path = tempfile.mkdtemp(prefix="shoal-")
         self._notify_guard(":", path)
         return Path(path)
@@ -131,6 +136,14 @@ class ProcessManager:
             # A background job would be stopped for this, and has not read the terminal.
             if self._input_modes is not None and os.tcgetpgrp(0) == os.getpgrp():
                 termios.tcsetattr(0, termios.TCSANOW, self._input_modes)
+
+    def _store_token(self, token: str) -> Path:
+        """Write it only if needed, so that a replacement also starts on a full disk."""
+        path = self.directory / "token"
+        if not path.exists() or path.read_text() != token:
+            self.directory.mkdir(mode=0o700, exist_ok=True)  # Systems remove old temporary files.
+            atomic_write(path, token, fsync=False, mode=0o600)
+        return path
 
     def _open(self, log: Path) -> IO[bytes]:
         try:
