@@ -137,3 +137,22 @@ def test_another_command_neither_joins_nor_resumes(run):
     events = first.events()
     assert_refused()
     assert first.events() == events
+
+
+@pytest.mark.processes
+def test_a_finished_run_is_not_run_again(run, tmp_path):
+    script = f"open({str(tmp_path / 'starts')!r}, 'a').write('.')"
+    first = run(script, "--auto-resume")
+    assert first.wait() == 0
+    events = first.events()
+
+    again = run(script, "--auto-resume")
+    assert again.wait() == 0
+    assert "has already finished" in again.out and "summary: " in again.out
+    edited = run(f"{script}  # with another rate", "--auto-resume")
+    assert edited.wait() == UsageError.exit_code
+    assert "has changed since the run finished" in edited.err
+    assert (tmp_path / "starts").read_text() == "." and first.events() == events
+
+    assert run(script, "--resume").wait() == 0
+    assert (tmp_path / "starts").read_text() == ".."

@@ -69,6 +69,7 @@ def check_same_command(
     location: str | Path,
     *,
     is_joining: bool = False,
+    is_finished: bool = False,
 ) -> None:
     """Raise a ``UsageError`` with the differences, unless ``own`` is the command of the run's ``events``.
 
@@ -77,7 +78,7 @@ def check_same_command(
     stored = _read_command(events)
     if stored and is_joining:
         own = {**own, "options": (stored["options"] or {}) | own["options"]}
-    if stored and (differences := list(_list_differences(stored, own))):
+    if stored and (differences := list(_list_differences(stored, own, is_finished))):
         raise UsageError(
             f"--auto-resume continues only the same command, and {location} has another. "
             f"{' '.join(differences)} For a new experiment, choose another --run-dir. To continue that "
@@ -108,11 +109,13 @@ def _read_command(events: Sequence[Mapping[str, Any]]) -> Description | None:
     return {**command, "options": options}
 
 
-def _list_differences(stored: Description, own: Description) -> Iterator[str]:
+def _list_differences(stored: Description, own: Description, is_finished: bool) -> Iterator[str]:
     # A script may be corrected where it is, or be in another place on another machine.
     is_copy = own["script_sha256"] is not None and own["script_sha256"] == stored["script_sha256"]
     if own["script"] != stored["script"] and not is_copy:
         yield f"Its script is {stored['script']}, not {own['script']}."
+    elif is_finished and stored["script_sha256"] not in (None, own["script_sha256"]):
+        yield f"{own['script']} has changed since the run finished."
     if own["arguments"] != stored["arguments"]:
         yield _contrast(_group_words(stored["arguments"]), _group_words(own["arguments"]))
     if stored["options"] not in (None, own["options"]):

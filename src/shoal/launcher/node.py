@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import errno
+import json
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -24,6 +25,7 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.agent import JoinRefused, NodeAgent
+from shoal.launcher.auto_resume import check_same_command
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.machine import Machine
 from shoal.launcher.storage.directory import DirectoryStorage
@@ -133,6 +135,8 @@ def run_node(
         stack.callback(storage.close)
         if join is None:
             storage.check_start(config)
+        if config.auto_resume and storage.fetch_if_finished():
+            return _report_finished(config, stream)
         machine = stack.enter_context(contextlib.closing(Machine(config, stream)))
         agent = stack.enter_context(contextlib.closing(NodeAgent(config, machine)))
         if join is not None and isinstance(storage, DirectoryStorage):
@@ -147,6 +151,18 @@ def run_node(
         node = _Node(machine, agent, storage, on_finish, workers, may_start=join is None)
         result = stack.enter_context(contextlib.closing(node)).run()
     return replace(result, was_signalled=machine.signals.has_received)
+
+
+def _report_finished(config: LaunchConfig, stream: TextIO) -> NodeResult:
+    """Start no worker. The script's end would replace the results, without what only training gave it."""
+    events = rundir.read_events(config.run_dir)
+    check_same_command(config.describe_command(), events, config.location, is_finished=True)
+    text = (
+        f"{config.location} has already finished. To run its script again, pass --resume instead."
+    )
+    LiveDisplay(stream).print(add_prefix(text))
+    path = config.run_dir / "summary.json"
+    return NodeResult(0, json.loads(path.read_text()), path)
 
 
 class _Node:

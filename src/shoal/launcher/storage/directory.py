@@ -90,6 +90,9 @@ class DirectoryStorage(RunStorage):
             self._abandoned = lease
             rundir.check_fresh(run_dir, config.resume)
 
+    def fetch_if_finished(self) -> bool:
+        return self._find() is None and self._read_exit_code() == 0
+
     def find_lease_path(self, launch: str) -> Path:
         return self._run_dir.resolve() / f"{_PREFIX}{launch}"
 
@@ -108,7 +111,9 @@ class DirectoryStorage(RunStorage):
         # A listing can miss a lease that is being renamed.
         lease = self._find() or self._find()
         if lease is None:
-            return StoredLease(replace(NO_LEASE, exit_code=self._read_exit_code()))
+            has_ended_since = _read_stamp(self._run_dir / "summary.json") != self._earlier_summary
+            exit_code = self._read_exit_code() if has_ended_since else NO_LEASE.exit_code
+            return StoredLease(replace(NO_LEASE, exit_code=exit_code))
         names = os.listdir(lease)
         control = rundir.read_control(self._run_dir)
         seconds = control.get("lease_seconds")
@@ -198,10 +203,8 @@ class DirectoryStorage(RunStorage):
         return next((self._run_dir / name for name in names if name.startswith(_PREFIX)), None)
 
     def _read_exit_code(self) -> int | None:
-        path = self._run_dir / "summary.json"
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            if _read_stamp(path) != self._earlier_summary:
-                return int(json.loads(path.read_text())["exit_code"])
+            return int(json.loads((self._run_dir / "summary.json").read_text())["exit_code"])
         return NO_LEASE.exit_code
 
 

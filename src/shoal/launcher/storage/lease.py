@@ -322,6 +322,10 @@ class RunStorage(Protocol):
     def check_start(self, config: LaunchConfig) -> None:
         """Raise ``UsageError`` unless a launcher with these options may start, resume or join the run."""
 
+    def fetch_if_finished(self) -> bool:
+        """Return whether the run has ended with exit code 0. Its events and summary are then here."""
+        ...
+
     def find_lease_path(self, launch: str) -> Path | None:
         """Return the path that exists as long as a launch's workers may write the run's files."""
 

@@ -119,7 +119,7 @@ def _download_run(url: str, directory: Path, *, checkpoints: bool) -> None:
         read_at = time.time()
         if lease is None and "events.jsonl" not in objects:
             raise UsageError(f"{url} contains no run. Pass the URL that was its --run-dir.")
-        mirror.download_files(bucket, objects, directory, _is_read_by_commands)
+        mirror.download_files(bucket, objects, directory, is_read_by_commands)
         if checkpoints:
             mirror.download_checkpoints(bucket, objects, directory, partial(print, file=sys.stderr))
         state = {"error": "", "checkpoint": mirror.find_durable_checkpoint(bucket, objects)}
@@ -133,5 +133,5 @@ def _download_run(url: str, directory: Path, *, checkpoints: bool) -> None:
         publish_address(directory, lease)
 
 
-def _is_read_by_commands(name: str) -> bool:
+def is_read_by_commands(name: str) -> bool:
     return is_record(name) or name == "summary.json"

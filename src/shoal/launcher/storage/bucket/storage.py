@@ -35,7 +35,7 @@ from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.storage.bucket import admission, mirror
-from shoal.launcher.storage.bucket.copy import name_directory
+from shoal.launcher.storage.bucket.copy import is_read_by_commands, name_directory
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, BucketLease, check_holder
 from shoal.launcher.storage.bucket.results import find_results
 from shoal.launcher.storage.bucket.staying_files import list_staying
@@ -114,6 +114,21 @@ class BucketStorage(RunStorage):
             )
         if not config.auto_resume:
             rundir.check_resume(url, exists, config.resume, "continue or join")
+
+    def fetch_if_finished(self) -> bool:
+        try:
+            record = self.lease.read().record
+            if record.exit_code != 0 or (self.directory / _UNSENT_FILE).exists():
+                return False
+            if not self._holds(record.launch):
+                self._empty_directory()
+                (self.directory / LAUNCH_FILE).touch()
+            mirror.download_files(
+                self.bucket, self.bucket.list(), self.directory, is_read_by_commands
+            )
+        except BucketError as error:
+            raise ResumableStop(f"Cannot read {self.bucket.url}: {error}.") from None
+        return (self.directory / mirror.SUMMARY).exists()
 
     def _holds_run(self) -> bool:
         lease = self.lease.read().record
