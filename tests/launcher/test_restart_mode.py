@@ -308,7 +308,7 @@ def test_placeholders_reach_a_joined_machine_and_survive_a_takeover_and_a_resume
 
     for path in tmp_path.glob("start-*.json"):
         path.unlink()
-    third = run(script, "--workers", "2", *options, **own)
+    third = run(script, "--workers", "2", "--global-batch", "12", *options, **own)
     assert await_ranks(third, 0, 2)[0]["parsed"] == ["--accumulate=3", "{other}", "-n2"]
 
 
