@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 WIDE_INCHES, NARROW_INCHES = 9.2, 4.1
 
-_PAGE_SIGNATURE = rb" shoal</title>"
+PAGE_SIGNATURE = rb" shoal</title>"
 _FIGURE_SIGNATURE = rb'\A<svg role="img" aria-label="'
 
 
@@ -115,7 +115,7 @@ def write_page(
     """
     rendered = render_figures(figures)
     page = render_page(template, figures=rendered, **context)
-    set_aside_if_foreign(directory, "report.html", _PAGE_SIGNATURE)
+    set_aside_if_foreign(directory, "report.html", PAGE_SIGNATURE)
     for figure in rendered:
         if not has_signature(directory / "figures" / f"{figure.name}.svg", _FIGURE_SIGNATURE):
             set_aside(directory, f"figures/{figure.name}.svg")

@@ -36,8 +36,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal._support.config import MAX_DATA_BYTES, check_size
+from shoal._support.foreign_files import has_signature
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
+from shoal.report.html import PAGE_SIGNATURE
 from shoal.study.directory import StudyDirectory
 from shoal.study.storage import store
 from shoal.study.storage.store import Connection, sql_identifier, sql_list, sql_string, sql_types
@@ -313,7 +315,10 @@ def stage_tables(out: Path) -> Iterator[Path]:
     target, partial = out / "tables", out / "tables.partial"
     if target.exists():
         raise UsageError(f"{target} already exists. Remove it or choose another output directory.")
-    StudyDirectory(out).check_unused()
+    # The user may have removed the tables of an earlier import, whose report and advice are still there.
+    has_report = has_signature(out / "report.html", PAGE_SIGNATURE)
+    if not (has_report or has_signature(out / "advice.json", rb'"effective_lrs":')):
+        StudyDirectory(out).check_unused()
     out.mkdir(parents=True, exist_ok=True)
     try:
         partial.mkdir()
