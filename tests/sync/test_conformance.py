@@ -58,6 +58,13 @@ CASES: list[tuple[str, dict[str, Any]]] = [
     ("powersgd", {"warmup_steps": 0, "rank": 2, "min_compression": 1.0, "warm_start": False}),
     ("powersgd", {"warmup_steps": 0, "min_compression": 1.0, "error_feedback": False}),
 ]
+# What the golden traces have for the settings that a case omits, and that a run would choose.
+TRACED_SETTINGS: dict[str, dict[str, Any]] = {
+    "leader": {"pull": 0.1, "global_pull": 0.1},
+    "leader_gated": {"outer_lr": 0.7, "outer_momentum": 0.9},
+    "diloco": {"outer_lr": 0.7, "outer_momentum": 0.9},
+    "sparse_loco": {"outer_lr": 1.0, "outer_momentum": 0.5},
+}
 STEPS, TRACED = 10, (1, 2, 3, 8)
 GOLDEN = Path(__file__).parent / "golden_traces.json"
 REWRITE = os.environ.get("SHOAL_REWRITE_GOLDEN") == "1"
@@ -70,7 +77,7 @@ def label(case: tuple[str, dict[str, Any]]) -> str:
 
 def make(case: tuple[str, dict[str, Any]]) -> SyncRule[Any]:
     name, settings = case
-    return by_name(name, **settings)
+    return by_name(name, **TRACED_SETTINGS.get(name, {}) | settings)
 
 
 def test_every_shipped_rule_has_a_row_and_a_formula() -> None:
