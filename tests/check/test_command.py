@@ -315,6 +315,14 @@ def test_an_interrupted_check_restores_the_files(project):
 
 
 @pytest.mark.release_check
+def test_a_killed_check_restores_the_files(project):
+    process = start(project, "--steps", "100000", SCRIPT, "long_epochs")
+    until(lambda: (project / "log.txt").read_text() != "log.txt", "the script's write", 300)
+    process.kill()
+    process.communicate()  # Its standard error stays open until the files are restored.
+
+
+@pytest.mark.release_check
 def test_a_signal_at_the_end_of_a_scenario_interrupts_the_check(project, monkeypatch):
     close = Machine.close
 

@@ -2,6 +2,8 @@
 
 import os
 import signal
+import subprocess
+import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -48,7 +50,38 @@ def test_signal_restores(best, number):
     assert best.read_text() == "mine"
 
 
-def test_originals_of_a_killed_command_are_named_and_kept(best, monkeypatch, caplog):
+# The trial outlives its command, and writes once more.
+KILLED = """
+import os, time
+from pathlib import Path
+from shoal.check.file_changes import FileChangeRecorder
+from shoal.study.scripts.originals import ORIGINALS_VARIABLE, undoing_writes
+
+with undoing_writes(Path()):
+    originals, command = Path(os.environ[ORIGINALS_VARIABLE]), os.getpid()
+    if os.fork():
+        time.sleep(100)
+    os.closerange(3, 100)
+    FileChangeRecorder(originals, originals, print).install()
+    Path("best.pt").write_text("trial")
+    os.kill(command, 9)
+    time.sleep(1)
+    Path("new.pt").touch()
+    os._exit(0)
+"""
+
+
+@pytest.mark.processes
+def test_a_killed_command_restores_after_its_last_trial(best):
+    environment = {**os.environ, "TMPDIR": str(best.parent)}
+    # The pipes stay open until the files are restored.
+    done = subprocess.run([sys.executable, "-c", KILLED], env=environment, capture_output=True)
+    assert (done.returncode, done.stderr) == (-signal.SIGKILL, b"")
+    assert best.read_text() == "mine"
+    assert list(best.parent.iterdir()) == [best]
+
+
+def test_originals_that_were_not_restored_are_named_and_kept(best, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         patch.setattr("shoal.study.scripts.originals._restore", lambda originals: None)
         with undoing_writes(Path()):

@@ -13,8 +13,11 @@ import json
 import math
 import os
 import re
+import shutil
+import subprocess
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -22,11 +25,13 @@ from urllib.parse import unquote, urlsplit
 from shoal._support.file_events import Action, Change, add_listener, list_caches
 from shoal._support.file_versions import KeptVersion, list_tree
 from shoal._support.import_watch import after_import
-from shoal._support.locks import holding_lock
+from shoal._support.locks import acquire_lock, holding_lock, try_lock
 from shoal._support.patches import Patch
 
 _DATABASE_LOG = re.compile("-(journal|wal|shm)$")
 _LARGE_MAP_BYTES = 2**26
+# Each recording process holds a shared lock on this file until it ends.
+_RECORDING = "recording"
 _MEMORY_MAPS = Patch(
     "`numpy.memmap`",
     active="In the processes of `shoal check` and of a study's trials",
@@ -57,6 +62,8 @@ class FileChangeRecorder:
     def install(self, on_event: Callable[[str, tuple[Any, ...]], object] | None = None) -> None:
         """Record for the rest of the process's life. ``on_event`` also gets every audit event."""
         self._on_event = on_event
+        recording = os.open(self._originals / _RECORDING, os.O_RDWR | os.O_CREAT, 0o666)
+        acquire_lock(recording, shared=True, required=False)  # Shared storage may have no locks.
         add_listener(self)
         after_import("numpy", self._wrap_memmap)
 
@@ -199,7 +206,31 @@ def undo_changes(originals: Path) -> None:
             original.write_back()
         file.unlink()
         original.drop()
-    (originals / "lock").unlink(missing_ok=True)
+    for name in ("lock", _RECORDING):
+        (originals / name).unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def undoing_if_killed(originals: Path) -> Iterator[None]:
+    """If this process is killed in the block, let another one undo the changes."""
+    undo = [sys.executable, "-P", "-m", __name__, str(originals)]
+    # The pipe closes without a line only if this process dies.
+    command = ["/bin/sh", "-c", 'read -r line || exec "$@"', "sh", *undo]
+    guard = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
+    try:
+        yield
+    finally:
+        guard.communicate(b"\n")
+
+
+def _undo_for_killed_command(originals: Path) -> None:
+    """Wait for the recording processes, which can outlive their command, and then undo."""
+    with contextlib.suppress(FileNotFoundError):  # Nothing has been recorded since the last undo.
+        acquire_lock(os.open(originals / _RECORDING, os.O_RDWR))
+    # Another command that shares the originals holds this lock, and restores them itself.
+    if originals.exists() and try_lock(os.open(originals, os.O_RDONLY)):
+        undo_changes(originals)
+        shutil.rmtree(originals)
 
 
 def _kind(path: Path) -> str:
@@ -214,3 +245,7 @@ def _inode(path: Path) -> int | None:
 
 def _version(path: Path) -> tuple[int, int] | None:
     return (path.stat().st_size, path.stat().st_mtime_ns) if path.exists() else None
+
+
+if __name__ == "__main__":
+    _undo_for_killed_command(Path(sys.argv[1]))

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from shoal._support.limits import available_cpus
 from shoal.check import across_sizes, causes, comparison, hazards, resize
 from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, Difference, join_names
+from shoal.check.file_changes import undoing_if_killed
 from shoal.check.hazards import Hazard
 from shoal.check.scenarios import (
     CheckPlan,
@@ -119,7 +120,11 @@ def check_script(
     # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
     threading.Thread(target=importlib.import_module, args=["shoal.check.left_files"]).start()
     try:
-        with _worker_variables(scratch, 2 * config.replica_size), ForkServer().share():
+        with (
+            undoing_if_killed(scratch / "originals"),
+            _worker_variables(scratch, 2 * config.replica_size),
+            ForkServer().share(),
+        ):
             check.run(steps)
         if check.report.verdict != "same":
             check.report.logs = str(scratch)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from shoal._support.locks import acquire_lock, try_lock
 from shoal._support.processes import interrupt_on
-from shoal.check.file_changes import undo_changes
+from shoal.check.file_changes import undo_changes, undoing_if_killed
 
 ORIGINALS_VARIABLE = "SHOAL_TRIAL_ORIGINALS"
 SHARED_ORIGINALS_VARIABLE = "SHOAL_TRIAL_SHARED_ORIGINALS"
@@ -36,6 +36,7 @@ def undoing_writes(directory: Path) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         originals, lock = _open_originals(f"{_PREFIX}{key}-")
         stack.callback(os.close, lock)
+        stack.enter_context(undoing_if_killed(originals))
         stack.enter_context(interrupt_on(signal.SIGTERM, signal.SIGHUP))
         os.environ[ORIGINALS_VARIABLE] = str(originals)
         try:
@@ -78,7 +79,7 @@ def _open_originals(prefix: str) -> tuple[Path, int]:
 
 
 def _warn_about_killed_command(originals: Path) -> None:
-    """Restoring now could overwrite what the user has trained since."""
+    """Its guard was lost too, as in a reboot. Restoring now could overwrite what the user has trained since."""
     entries = {file: json.loads(file.read_text()) for file in originals.glob("*.json")}
     kept = [
         f"{entry['path']} is in {file.with_suffix('')}"
