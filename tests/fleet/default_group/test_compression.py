@@ -113,6 +113,8 @@ def compare_with_ddp(rank):
         model, optimizer = wrap(None)
         model.register_comm_hook(hook, lambda hook, bucket: hook(None, bucket))
         assert_equal(train(model, optimizer, X.view(-1, 2, 3, 4)[:, rank]), compute_expected(dtype))
+    with pytest.raises(shoal.UsageError, match="<lambda> would not run"):
+        shoal.init(model, optimizer)
     assert_equal(run_ported(None, HOOKS[torch.float16]), compute_expected(torch.float16))
 
 

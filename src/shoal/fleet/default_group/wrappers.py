@@ -109,12 +109,7 @@ class PassThroughDataParallel(DistributedDataParallel):
         """Do nothing: the backward pass has left nothing to wait for."""
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        if not _follow_hook(self, hook):
-            raise UsageError(
-                "shoal averages the gradients itself, so the communication hook "
-                f"{getattr(hook, '__name__', hook)} would not run. Use torch's bf16_compress_hook or "
-                "fp16_compress_hook, or remove the call to register_comm_hook()."
-            )
+        _follow_hook(self, hook)
         if state is not None and state is not dist.group.WORLD:
             raise UsageError(
                 f"register_comm_hook() got the state {state!r}, but shoal averages over the default "
@@ -161,19 +156,24 @@ def _read_index(device: Any) -> int | None:
     return torch.cuda.current_device() if is_current else device.index
 
 
-def _follow_hook(wrapper: nn.Module, hook: Callable[..., Any]) -> bool:
-    """Let the reducer do what one of torch's own hooks does. Return False for any other."""
+def _follow_hook(wrapper: nn.Module, hook: Callable[..., Any]) -> None:
+    """Let the reducer do what one of torch's own hooks does, and refuse any other."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
     if hook is default_hooks.bf16_compress_hook:
         dtype = torch.bfloat16
     elif hook is default_hooks.fp16_compress_hook:
         dtype = torch.float16
+    elif hook is default_hooks.allreduce_hook:
+        return
     else:
-        return hook is default_hooks.allreduce_hook
+        raise UsageError(
+            "shoal averages the gradients itself, so the communication hook "
+            f"{getattr(hook, '__name__', hook)} would not run. Use torch's bf16_compress_hook or "
+            "fp16_compress_hook, or remove the call to register_comm_hook()."
+        )
     for parameter in wrapper.parameters():
         hook_dtypes[parameter] = dtype
-    return True
 
 
 class AveragedDataParallel(PassThroughDataParallel):
@@ -379,10 +379,8 @@ def assign_wrappers(session: WorkerSession) -> None:
     for module in executor.model.modules():
         is_replaced = isinstance(module, PassThroughDataParallel)
         if isinstance(module, DistributedDataParallel) and not is_replaced:  # as under torchrun
-            if not all(_follow_hook(module, hook) for hook, _ in comm_hooks_of(module)):
-                _log.warning(
-                    "shoal averages the gradients itself, so the communication hook does not run."
-                )
+            for hook, _ in comm_hooks_of(module):
+                _follow_hook(module, hook)
             WRAPPER_CLASS.set(
                 module, "__class__", _derive_class(type(module), PassThroughDataParallel)
             )
