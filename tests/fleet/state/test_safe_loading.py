@@ -8,6 +8,7 @@ import functools
 import io
 import json
 import pickle
+import random
 import re
 import sys
 import uuid
@@ -110,6 +111,9 @@ CALLS = {
     "nested argument": Reduced(REBUILD, (REBUILD, torch.Tensor, (mark, torch.Tensor, (), {}), {})),
     "library's function": Box(json.dumps),
     "library's class": defaultdict(json.JSONDecoder),
+    "factory": Reduced(random.Random, (), defaultdict(functools.partial(mark, "argument"))),
+    "class as a factory": Reduced(random.Random, (), defaultdict(Initialized)),
+    "attribute as a method": Reduced(dict, (Namespace(keys=mark),)),
     "constructor as a value": functools.partial(getattr, mark),
 }
 PICKLES = {

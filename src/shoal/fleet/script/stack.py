@@ -261,7 +261,6 @@ def _read_cell(cell: Any) -> object:
         return None
 
 
-@functools.cache
 def is_project_module(name: str) -> bool:
     """Whether a module is the script, or another of the user's that no installer has put in its place."""
     package = name.partition(".")[0]
@@ -272,6 +271,7 @@ def is_project_module(name: str) -> bool:
     return not (is_installed or _is_installed_elsewhere(package, file))
 
 
+@functools.cache
 def _is_installed_elsewhere(package: str, file: str) -> bool:
     """Whether an installer has put a module's file where it is, as ``pip install --target`` does."""
     path = Path(file)

@@ -10,17 +10,19 @@ import enum
 import inspect
 import io
 import pickle
+import sys
 import weakref
 import zipfile
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
+from types import CodeType, FrameType, SimpleNamespace
 from typing import IO, Any, ClassVar, NoReturn
 
 import torch
 
 from shoal._support.classes import is_routine, qualify
+from shoal.fleet.script.stack import is_project_module
 from shoal.fleet.state.safe_globals import (
     advise_trust,
     find_imported,
@@ -92,9 +94,15 @@ class SafeUnpickler(_Base):
     def __init__(self, file: IO[bytes], **options: Any) -> None:
         super().__init__(file, **options)
         self._withheld: weakref.WeakSet[_Withheld] = weakref.WeakSet()
+        self._watched: dict[CodeType, Any] = {}
 
     def load(self) -> Any:
-        value = super().load()
+        tracer = sys.gettrace()
+        try:
+            value = super().load()
+        finally:
+            if self._watched:
+                sys.settrace(tracer)
         self.memo.clear()
         for each in self._withheld:  # Only the value can still hold one.
             _refuse(each)
@@ -109,9 +117,30 @@ class SafeUnpickler(_Base):
 
     def _admit(self, name: str, found: Any) -> Any:
         if may_refer(found):
+            self._watch(found)
             return found
         self._withheld.add(withheld := _Withheld(name, found))
         return withheld
+
+    def _watch(self, found: Any) -> None:
+        """Keep the script's own function or class from being called through a value that holds it.
+
+        A standard constructor would do that if it read an item of a ``defaultdict``, for example.
+        """
+        if not is_project_module(str(getattr(found, "__module__", ""))) or is_constructor(found):
+            return
+        is_class = isinstance(found, type)
+        for function in (found.__new__, found.__init__, found.__call__) if is_class else [found]:
+            if hasattr(function, "__code__") and is_project_module(str(function.__module__)):
+                self._watched[function.__code__] = found
+                sys.settrace(self._refuse_watched)
+
+    def _refuse_watched(self, frame: FrameType, *_: object) -> None:
+        if frame.f_code not in self._watched or frame.f_back is None:
+            return
+        # A caller in the script is one that the script has declared safe.
+        if not is_project_module(frame.f_back.f_globals.get("__name__", "")):
+            _refuse(self._watched[frame.f_code])
 
     def _call(self, named: Any, arguments: tuple[Any, ...]) -> Any:
         if type(arguments) is not tuple:
