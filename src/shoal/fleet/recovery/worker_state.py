@@ -622,10 +622,11 @@ class WorkerState:
         self.base.note_omitted(tree)
         state = self._match_wrappers(state)
         executor, progress = self.executor, self.progress
-        self._check_run(state, from_peer=from_peer)
+        self._check_seed(state)
         self._model.match(state)
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
+        self._check_scaling(state, from_peer=from_peer)  # Its default follows from the settings.
         missing_groups = self._find_missing_groups(state)
         if from_peer and progress.commits < 0 and not state["progress"]["step"]:
             self._warn_about_copies(state["model"])
@@ -762,15 +763,17 @@ class WorkerState:
                 ),
             )
 
-    def _check_run(self, state: Mapping[str, Any], *, from_peer: bool) -> None:
-        progress, rule = TrainingProgress(), self.executor.rule
+    def _check_seed(self, state: Mapping[str, Any]) -> None:
+        progress = TrainingProgress()
         progress.load_state_dict(state["progress"])
         if self.given_seed not in (None, progress.seed):
             raise UsageError(
                 f"The seed is {self.given_seed} here, but {progress.seed} in the run's state. Pass the "
                 "run's seed on all workers, or omit seed= to accept it."
             )
-        scaling = self.executor.scaling
+
+    def _check_scaling(self, state: Mapping[str, Any], *, from_peer: bool) -> None:
+        scaling, rule = self.executor.scaling, self.executor.rule
         if scaling.is_default:  # A run that has trained without it goes on so.
             rule = Unscaled()
         # A resume may end the default rule, as by holding the batch. A joiner must have its peers'.
