@@ -24,6 +24,7 @@ PLAIN_THREADS = {
     "start_new_thread",
 }
 WITHOUT_CUDA = {
+    "_support/bucket_requests.py": {"Thread"},  # in the launcher
     "_support/loader_signals.py": {"Thread"},  # in a loader's process
     "_support/processes.py": {"Thread"},  # in the launcher
     "_support/worker_thread.py": {"Thread"},
