@@ -17,6 +17,7 @@ from tests.fleet.growth_oracle import make_loader, make_model, read_weights
 from tests.fleet.overrides.test_imposed_scaling import default_group, train  # noqa: F401
 from tests.fleet.scaling_oracle import BATCHES, OPTIMIZERS, impose, run_resized, train_plain
 from tests.printed import list_warnings
+from tests.warm_start import run_shoal
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 
@@ -130,17 +131,26 @@ def test_the_command_names_the_planned_size(options, workers, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("planned", "steps", "references"),
+    ("planned", "read", "steps", "references"),
     [
-        (4, ["w0 w1", "w0 w1 x2 x3", "w0"], [16, 16, 16]),
-        (2, ["w0 w1", "w0 w1 x2 x3", "w0"], [8, 16, 16]),
-        (2, ["w0 w1", "w0 w1 w2 w3", "w0"], [8, 8, 8]),
+        (4, 0, ["w0 w1", "w0 w1 x2 x3", "w0"], [16, 16, 16]),
+        (2, 0, ["w0 w1", "w0 w1 x2 x3", "w0"], [8, 16, 16]),
+        (2, 0, ["w0 w1", "w0 w1 w2 w3", "w0"], [8, 8, 8]),
+        (3, 2, ["w0 w1", "w0", "w0 w1 w2 w3", "w0"], [8, 8, 12, 12]),
+        (4, 4, ["w0 w1", "w0"], [16, 16]),
     ],
-    ids=["planned machine", "machine with its own command", "resize"],
+    ids=[
+        "planned machine",
+        "own command",
+        "resize",
+        "read a smaller size",
+        "read the planned size",
+    ],
 )
-def test_a_late_machine_is_part_of_the_reference_batch(planned, steps, references):
+def test_a_late_machine_is_part_of_the_reference_batch(planned, read, steps, references):
     scaling = RateScaling(shoal.scaling.Dynamic(reference_batch=1), planned_workers=planned)
     scaling.is_default = scaling.takes_first_batch = True
+    scaling.setup_workers = read
     found = []
     for names in steps:
         membership = Membership(tuple(names.split()), (0,))
@@ -150,3 +160,34 @@ def test_a_late_machine_is_part_of_the_reference_batch(planned, steps, reference
         scaling.commit_step(4 * membership.workers, membership.workers)
         scaling.count_steps(1, ends_update=True)
     assert found == references
+
+
+SIZED_SCRIPT = """
+import torch, torch.distributed as dist, shoal
+
+shoal.init_process_group()
+if dist.get_rank() == 0:  # The other rank must get the same reference batch.
+    print("workers:", dist.get_world_size())
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+with shoal.init(model, optimizer) as fleet:
+    for x in fleet.steps(torch.ones(64, 1), local_batch=2, max_steps=2):
+        before = model.bias.item()
+        fleet.backward(model(x).mean())
+        fleet.step()
+        assert round(before - model.bias.item(), 4) == 0.5
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_a_set_up_that_has_read_a_smaller_size_keeps_its_rate(tmp_path):
+    (tmp_path / "train.py").write_text(SIZED_SCRIPT)
+    options = [
+        "--nnodes=1:2",
+        "--nproc-per-node=2",
+        "--auto-resume",
+        f"--run-dir={tmp_path / 'run'}",
+    ]
+    done = run_shoal("run", *options, str(tmp_path / "train.py"))
+    assert done.returncode == 0, done.stderr

@@ -19,6 +19,7 @@ class ReferenceBatch:
     Attributes:
         samples: The global batch at which the rate is unscaled.
         workers, global_batch: Those of that step.
+        awaited_workers: Up to this size, more workers raise the reference batch and not the rate.
         update_steps: The steps that a plain loop accumulates for an update, or 0 before the first.
         open_steps: Those since the last update.
         telling_updates: Those after a resume that can still show how the set-up has adapted to its size.
@@ -27,6 +28,7 @@ class ReferenceBatch:
     samples: int
     workers: int
     global_batch: int
+    awaited_workers: int = 0
     update_steps: int = 0
     open_steps: int = 0
     telling_updates: int = 0
@@ -63,6 +65,8 @@ class ReferenceBatch:
             samples = global_batch if keeps_total else samples * own_batch // self.global_batch
         if has_other_machines:  # Each has its own command, so a late one is part of the plan.
             samples = max(samples, global_batch)
+        elif self.awaited_workers:
+            samples = max(samples, find_batch(min(workers, self.awaited_workers)))
         return replace(self, samples=samples, workers=workers, global_batch=global_batch)
 
     def after_steps(self, steps: int, *, ends_update: bool) -> ReferenceBatch:

@@ -40,6 +40,8 @@ class RateScaling:
         state: The rule's, or None before its first update.
         is_imposed: The rule is that of ``shoal run --scaling``, which a resume may add or change.
         is_default: Neither the script nor the command has chosen the rule.
+        setup_workers: The world size that the script's set-up has read, or 0. Its rate or its batch may
+            follow from that, so the default rule starts from that size. All workers take rank 0's.
         takes_first_batch: The rule's reference batch is the one that :attr:`first_step` was planned with.
         sees_accumulation: The rule sees all batches that a plain loop accumulates, and not only a step's.
         has_reported_change: The run has warned that its batch changes while its rate does not.
@@ -54,6 +56,7 @@ class RateScaling:
         self.first_step = first_step
         self.is_imposed = False
         self.is_default = False
+        self.setup_workers = 0
         self.takes_first_batch = False
         self.sees_accumulation = True
         self.has_reported_change = False
@@ -97,17 +100,24 @@ class RateScaling:
             is_short = workers < self._planned_workers
             self._planned_batch = find_batch(self._planned_workers) if is_short else None
         if self.is_default:
-            reference = self._reference or ReferenceBatch(
-                samples=self._find_first_reference() or find_batch(workers),
-                workers=workers,
-                global_batch=find_batch(workers),
-            )
+            reference = self._reference or self._start_reference(workers, find_batch)
             self._step_reference = reference.at_step(
                 workers,
                 find_batch,
                 has_other_machines=membership.has_other_machines,
                 is_batch_known=is_batch_known,
             )
+
+    def _start_reference(self, workers: int, find_batch: Callable[[int], int]) -> ReferenceBatch:
+        reference = ReferenceBatch(
+            samples=self._find_first_reference() or find_batch(workers),
+            workers=workers,
+            global_batch=find_batch(workers),
+        )
+        if 0 < self.setup_workers < self._planned_workers:
+            samples = find_batch(self.setup_workers)
+            return replace(reference, samples=samples, awaited_workers=self._planned_workers)
+        return reference
 
     def begin_step(self, global_batch: int) -> None:
         """Prepare an attempt. If the first one fails, the next may have another batch."""
@@ -154,6 +164,7 @@ class RateScaling:
             "first_step": self.first_step and asdict(self.first_step),
             "has_reported_change": self.has_reported_change,
             "is_default": self.is_default,
+            "setup_workers": self.setup_workers,
             "reference": self._reference and asdict(self._reference),
         }
 
@@ -168,6 +179,8 @@ class RateScaling:
         elif workers:
             self.first_step = FirstStep(workers, None, is_assumed=True)
         self.has_reported_change = saved.get("has_reported_change", False)
+        if from_peer:
+            self.setup_workers = saved["setup_workers"]
         if self.is_default and not saved.get("is_default"):
             self.drop_default()
         self._step_reference = None
