@@ -10,6 +10,8 @@ from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher.node import NodeResult
 from tests.launcher.supervised import TRAIN
+from tests.launcher.test_restart_mode import make_script
+from tests.launcher.test_scheduler_stops import CREATES_GROUP
 
 FIRST = "--seed 1 train.py --lr 0.1 --hub_token old --config a.json --out b.json c.yaml"
 
@@ -156,3 +158,22 @@ def test_a_finished_run_is_not_run_again(run, tmp_path):
 
     assert run(script, "--resume").wait() == 0
     assert (tmp_path / "starts").read_text() == ".."
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_a_script_that_has_trained_is_not_started_from_zero(run):
+    script = make_script(before=CREATES_GROUP)
+    first = run(script, "--auto-resume")
+    first.until_events("trained_size", 1)
+    first.process.terminate()
+    assert first.wait() == 75
+    events = first.events()
+
+    again = run(script, "--auto-resume")
+    assert again.wait() == UsageError.exit_code
+    assert "may start at step 0" in again.err and first.events() == events
+
+    declared = run(script, "--auto-resume", "--resume-args=")
+    declared.finish()
+    assert declared.wait() == 0

@@ -18,6 +18,7 @@ from typing import Any
 from shoal._support.masking import mask_secrets
 from shoal.errors import UsageError
 from shoal.integrations.shared.command import RunCommand
+from shoal.launcher.membership.exit_decision import HOW_TO_RESUME
 
 # A resume refuses another --adapt or --world-size by itself.
 _TRAINING_OPTIONS = frozenset(
@@ -83,6 +84,15 @@ def check_same_command(
             f"--auto-resume continues only the same command, and {location} has another. "
             f"{' '.join(differences)} For a new experiment, choose another --run-dir. To continue that "
             "run with this command, start it once with --resume in place of --auto-resume."
+        )
+
+
+def refuse_start_from_zero(events: Sequence[Mapping[str, Any]], location: str | Path) -> None:
+    """Raise a ``UsageError`` if a script in restart mode has trained. Call it if that cannot resume."""
+    if any(row.get("kind") == "trained_size" for row in events):
+        raise UsageError(
+            f"--auto-resume cannot continue {location}, because its script may start at step 0 and "
+            f"overwrite its checkpoints. {HOW_TO_RESUME}"
         )
 
 
