@@ -176,16 +176,23 @@ def test_a_shared_modules_buffers_can_belong_to_the_ranks(tmp_path, caplog):
     assert list_warnings(caplog) == []
 
 
-def test_a_sync_rule_refuses_or_reports_a_second_module(default_group, caplog):
+def test_a_sync_rule_refuses_a_second_module(default_group):
     model, head = nn.Linear(4, 4).double(), DistributedDataParallel(nn.Linear(4, 1).double())
     sync = LocalSGD(sync_every=2)
     with pytest.raises(shoal.UsageError, match=r"nn\.ModuleList"):
         shoal.init(model, torch.optim.SGD([*model.parameters(), *head.parameters()]), sync=sync)
-    with shoal.init(model, torch.optim.SGD(model.parameters()), sync=sync) as fleet:
-        for x in fleet.steps(X, local_batch=2, max_steps=2):
-            fleet.backward(head(model(x)).mean())
-            fleet.step()
-    assert f"DistributedDataParallel module that it calls at {__file__}" in caplog.text
+
+    def train():
+        with shoal.init(model, torch.optim.SGD(model.parameters()), sync=sync) as fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=2):
+                fleet.backward(head(model(x)).mean())
+                fleet.step()
+            return fleet.step_count
+
+    with pytest.raises(shoal.UsageError, match=f"module that it calls at {__file__}"):
+        train()
+    head.requires_grad_(False)
+    assert train() == 2
 
 
 @pytest.mark.parametrize("call", ["fleet.all_reduce", "a sum that is kept", "a sum that is logged"])

@@ -224,7 +224,7 @@ class _Averager:
         if isinstance(self._peers, FleetPeers):
             session = self._peers.session
             others = session.executor.other_modules
-            self._warn_about_sync_rule(session)
+            self._refuse_sync_rule(session)
             if (
                 others.is_collecting
                 or session.steps.are_local
@@ -247,13 +247,15 @@ class _Averager:
         average_gradients(wrapper, partial(average, peers), self._list_parameters(wrapper))
         broadcast_buffers(wrapper, peers.gather, is_source=rank == 0)
 
-    def _warn_about_sync_rule(self, session: WorkerSession) -> None:
+    def _refuse_sync_rule(self, session: WorkerSession) -> None:
         if session.rounds is not None:
-            _log.warning(
-                "The script trains the DistributedDataParallel module that it calls at %s, but a "
-                "sync rule and --groups combine only the model that shoal.init got.%s",
-                self._place,
-                advise("Pass both in one nn.ModuleList.", "Use all-reduce without --groups."),
+            advice = advise(
+                "Pass both in one nn.ModuleList, or freeze it with requires_grad_(False).",
+                "Use all-reduce without --groups.",
+            )
+            raise UsageError(
+                f"The script trains the DistributedDataParallel module that it calls at {self._place}, "
+                f"but a sync rule and --groups combine only the model that shoal.init got.{advice}"
             )
 
 
