@@ -36,6 +36,7 @@ from torch.utils.data import (
 
 from shoal._support import trees
 from shoal._support.patches import Patch
+from shoal._support.worker_env import worker_env
 from shoal.data.order import MAX_SAMPLES, Indices
 from shoal.data.randomness import GlobalRandomState, SampleRandomness
 from shoal.data.sources import Collate, ListIndexed, Members
@@ -309,14 +310,20 @@ def parse_loader(
     )
 
 
-def _warn_about_iter(kind: type) -> None:
+def _refuse_own_iter(kind: type[Any]) -> None:
+    """Refuse a subclass whose ``__iter__`` may change the batches. Under ``--adapt``, only warn."""
+    kind = getattr(kind, "unregistered_class", kind)  # A registered loader's __iter__ is shoal's.
     # These loaders only set the epoch and move batches to the device, which shoal does too.
-    if not kind.__module__.startswith(("accelerate.", "litdata.", "swift.dataloader.shard")):
-        _log.warning(
-            "shoal reads the loader's data set itself, so %s.__iter__ does not run. Move any "
-            "processing from there into collate_fn.",
-            kind.__name__,
+    is_known = kind.__module__.startswith(("accelerate.", "litdata.", "swift.dataloader.shard"))
+    if is_known or _has_torchs_iter(kind):
+        return
+    problem = f"shoal reads the loader's data set itself, so {kind.__name__}.__iter__ does not run."
+    if not worker_env.is_adapted:
+        raise UsageError(
+            f"{problem} Pass a plain DataLoader, and move any processing of its batches into "
+            "collate_fn or your loop."
         )
+    _log.warning("%s If it changes the batches, run without --adapt.", problem)
 
 
 def _unpack(loader: Any) -> LoaderSettings:
@@ -326,8 +333,8 @@ def _unpack(loader: Any) -> LoaderSettings:
         batches = batches.sampler
     elif _repeats_forever(loader, sampler):
         sampler = sampler.sampler
-    elif not _iterates_as_in_torch(loader):
-        _warn_about_iter(type(loader))
+    else:
+        _refuse_own_iter(type(loader))
     found = LoaderSettings(
         dataset=loader.dataset,
         collate=None if loader.collate_fn is default_collate else loader.collate_fn,
@@ -382,7 +389,11 @@ def is_permutation(sampler: Any, dataset: Sized) -> bool:
 
 
 def _iterates_as_in_torch(value: Any) -> bool:
-    return getattr(type(value).__iter__, "__module__", "").startswith(("torch.", "torchdata."))
+    return _has_torchs_iter(type(value))
+
+
+def _has_torchs_iter(kind: type[Any]) -> bool:
+    return getattr(kind.__iter__, "__module__", "").startswith(("torch.", "torchdata."))
 
 
 @dataclass(frozen=True)

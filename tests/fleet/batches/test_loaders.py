@@ -233,3 +233,20 @@ FIXED = {"sync": shoal.sync.Leader(sync_every=2, pull=0.1), "shards": "fixed"}
 def test_bad_input(data, options, message):
     with pytest.raises(shoal.UsageError, match=message):
         collect(data, **options)
+
+
+class ScalingLoader(DataLoader):
+    def __iter__(self):
+        return (batch / 255 for batch in super().__iter__())
+
+
+def test_a_loader_whose_own_iter_would_not_run_is_refused(caplog):
+    model = torch.nn.Linear(1, 1)
+    with shoal.init(model, torch.optim.SGD(model.parameters())) as fleet:
+        with pytest.raises(shoal.UsageError, match=r"ScalingLoader\.__iter__ does not run"):
+            fleet.batches(ScalingLoader(FEW, 4))
+        with pytest.raises(shoal.UsageError, match=r"ScalingLoader\.__iter__ does not run"):
+            fleet.predict(ScalingLoader(FEW, 4), lambda model, batch: batch)
+        fleet.register("second", second := DataLoader(FEW, 4))
+        assert torch.equal(fleet.predict(second, lambda model, batch: batch), FEW)
+    assert not caplog.text
