@@ -48,6 +48,7 @@ RUN_FILES = [
     *("events.jsonl", "run.json", "summary.json", "report.html", "model.safetensors"),
     *("advice.json", "control.json", "uploads.json", "claims.jsonl", "logs/w0.log"),
     *("metrics/eval.jsonl", "logged/w0.jsonl", "checkpoints/step-100/manifest.json"),
+    "logs/x12.json",
 ]
 STUDY = ["study", "run", str(PROGRAMS / "study_builtin.toml"), "--out=out"]
 SCRIPT_STUDY = ["study", "run", "--goal=loss<1", "--device=cpu", "--out=out", "train.py"]
@@ -81,6 +82,7 @@ def test_a_directory_with_one_of_shoals_names_is_refused(command, name, capsys):
 
 def test_a_run_may_share_its_directory_with_other_names():
     plant("out/notes.md", "out/logs/train.log", "out/checkpoints/last.pt", "out/metrics/a.csv")
+    plant("out/logs/w2v.log", "out/logs/w2v_results.json")
     storage = DirectoryStorage(Path("out"), 10)
     storage.check_start(LaunchConfig(train_script=Path("train.py"), run_dir=Path("out")))
     storage.close()
@@ -112,15 +114,29 @@ def outputs():
 
 
 @pytest.mark.parametrize(
-    "names", [[], ["checkpoints/first.pt", "data/tokens.pt", "logs/own.log", "summary.json"]]
+    "names",
+    [
+        [],
+        ["checkpoints/first.pt", "data/tokens.pt", "logs/own.log", "summary.json"],
+        ["logged/x86.old.jsonl", "logs/w2v_results.json", "metrics/w2v.jsonl"],
+    ],
 )
 def test_a_refused_start_removes_only_what_shoal_wrote(outputs, names):
     own = [f"runs/out/{name}" for name in names]
     plant(*own, "runs/out/logged/w0.jsonl", "runs/out/.created/a/w0.jsonl", "runs/out/logs/w0.log")
+    plant("runs/out/logs/w10.json")
     outputs.log_path("w0")
     outputs.discard(MINE)
     assert list_files("runs") == own
     assert Path("runs").exists() == bool(own)
+
+
+def test_a_refused_start_leaves_what_was_there_before():
+    plant("out/.saves/slot.pt")
+    config = LaunchConfig(train_script=Path("train.py"), run_dir=Path("out"))
+    outputs = RunOutputs(config, RunConsole(io.StringIO(), config.run_dir), [], lambda: None)
+    outputs.discard(MINE)
+    assert list_files("out") == ["out/.saves/slot.pt"]
 
 
 def test_the_scripts_files_make_way_for_the_runs(outputs, capsys):

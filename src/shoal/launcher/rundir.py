@@ -6,10 +6,11 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import secrets
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -34,22 +35,17 @@ MODEL_FILE = "model.safetensors"
 MIN_TOKEN_LENGTH = 16
 
 # What a run replaces, appends to or reads as its own.
-RUN_FILES = (
+_RUN_FILES = (
     *("events.jsonl", "run.json", "summary.json", "report.html", "advice.json", "claims.jsonl"),
     *(MODEL_FILE, CONTROL_FILE, UPLOADS_FILE, "checkpoints/**/step-[0-9]*"),
-    *("metrics/*.jsonl", "logged/*.jsonl", "logs/[wx][0-9]*.log"),
+    *("metrics/*.jsonl", "logged/*.jsonl"),
 )
-# What shoal itself can have written before a run's first step, apart from its journal and logs.
-_WORKER_FILES = (
-    *("advice.json", "metrics/[wx][0-9]*.jsonl", "logged/[wx][0-9]*.jsonl", "logs/[wx][0-9]*.json"),
-    *(
-        f"checkpoints/**/step-{'[0-9]' * 12}",
-        ".created",
-        ".saves",
-        ".primary",
-        ".prepare_data.lock",
-    ),
+# What shoal's workers can have written before a run's first step, apart from the files named after them.
+_SET_UP_FILES = (
+    *("advice.json", f"checkpoints/**/step-{'[0-9]' * 12}"),
+    *(".created", ".saves", ".primary", ".prepare_data.lock"),
 )
+_WORKER_NAME = re.compile(r"[wx][0-9]+")
 _LEASE_FILES = (CONTROL_FILE, LOCK_FILE, ".lease-*")
 # A file system has its own clock. Times that are further off have changed when the run was copied.
 _CLOCK_SLACK_SECONDS = 2.0
@@ -184,20 +180,35 @@ def remove_created(created: Sequence[Path]) -> None:
     if not created:
         return
     run_dir = created[0]
-    _remove_matches(run_dir, _LEASE_FILES)
+    remove_paths(_list_matches(run_dir, _LEASE_FILES))
     subdirectories = [run_dir / name for name in ("logs", "metrics", "logged", "checkpoints")]
     for directory in (*subdirectories, *created):
         with contextlib.suppress(OSError):
             directory.rmdir()
 
 
-def remove_worker_files(run_dir: Path) -> None:
-    """Remove what shoal's workers have left of a run that has not trained. The script's files stay."""
-    _remove_matches(run_dir, _WORKER_FILES)
+def list_run_files(run_dir: Path) -> list[Path]:
+    """Return the files that a run would replace or take for its own."""
+    logs = list_taken(run_dir, ("logs/*.log", "logs/*.json"))
+    return [*list_taken(run_dir, _RUN_FILES), *filter(_is_named_after_worker, logs)]
 
 
-def _remove_matches(run_dir: Path, patterns: Sequence[str]) -> None:
-    for path in [path for pattern in patterns for path in run_dir.glob(pattern)]:
+def list_worker_files(run_dir: Path) -> set[Path]:
+    """Return what shoal's workers leave of a run that has not trained, apart from their logs."""
+    files = _list_matches(run_dir, ("metrics/*.jsonl", "logged/*.jsonl", "logs/*.json"))
+    return {*_list_matches(run_dir, _SET_UP_FILES), *filter(_is_named_after_worker, files)}
+
+
+def _is_named_after_worker(path: Path) -> bool:
+    return bool(_WORKER_NAME.fullmatch(path.stem))
+
+
+def _list_matches(run_dir: Path, patterns: Sequence[str]) -> list[Path]:
+    return [path for pattern in patterns for path in run_dir.glob(pattern)]
+
+
+def remove_paths(paths: Iterable[Path]) -> None:
+    for path in paths:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, ignore_errors=True)
         else:

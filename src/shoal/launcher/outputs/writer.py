@@ -30,7 +30,13 @@ from shoal.launcher.outputs.display import (
 )
 from shoal.launcher.outputs.noise_scale import format_options, is_faster_with_more
 from shoal.launcher.outputs.summary import format_goal
-from shoal.launcher.rundir import explain_os_error, log_file, remove_created, remove_worker_files
+from shoal.launcher.rundir import (
+    explain_os_error,
+    list_worker_files,
+    log_file,
+    remove_created,
+    remove_paths,
+)
 from shoal.launcher.worker.exit_line import EXIT_LINE
 
 MAX_BUFFERED_ROWS = 10_000
@@ -75,6 +81,7 @@ class RunOutputs:
         with explain_os_error(f"{path} cannot be written", "Choose another --run-dir."):
             self._journal.open()
             self._journal_start = path.stat().st_size
+            self._earlier_files = list_worker_files(self._run_dir)
         self.summary: dict[str, object] | None = None
         self.summary_path: Path | None = None
         self._logs: dict[str, Path] = {}
@@ -228,7 +235,7 @@ class RunOutputs:
                 log.unlink(missing_ok=True)
             if self._journal_start == 0:
                 self._journal.path.unlink()
-                remove_worker_files(self._run_dir)
+                remove_paths(list_worker_files(self._run_dir) - self._earlier_files)
                 remove_created(self.created)
             elif not self._journal.open().was_thinned:
                 os.truncate(self._journal.path, self._journal_start)

@@ -16,7 +16,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from shoal._support.foreign_files import holds_run, list_taken, refuse_taken
+from shoal._support.foreign_files import holds_run, refuse_taken
 from shoal._support.fs import write_json
 from shoal.distributed.control.failover import LOCK_FILE, is_revoked
 from shoal.distributed.control.http import join_address, split_address
@@ -72,7 +72,7 @@ class DirectoryStorage(RunStorage):
         run_dir = self._run_dir
         rundir.check_writable(run_dir)
         # In this order, because another machine may be starting the run. It takes the lease first.
-        taken = list_taken(run_dir, rundir.RUN_FILES)
+        taken = rundir.list_run_files(run_dir)
         lease = self._find()
         if lease is None and not holds_run(run_dir):
             refuse_taken(run_dir, taken, "run", "--run-dir")
