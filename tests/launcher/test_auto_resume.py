@@ -66,6 +66,13 @@ def test_another_command_is_refused_with_the_difference(old, new, difference, ca
     assert Path("run/events.jsonl").read_text() == journal
 
 
+@pytest.mark.parametrize("form", ["--dataset_key {}", "data.key={}", "abfs://{}@account/a"])
+def test_a_setting_that_looks_like_a_secret_is_compared(form):
+    train(f"train.py {form.format('sst2')} --db_pass old")
+    assert start(f"train.py {form.format('mnli')} --db_pass old") == 2
+    assert start(f"train.py {form.format('sst2')} --db_pass renewed") == 0
+
+
 @pytest.mark.parametrize("name", ["a.json", "c.yaml"])
 def test_an_edited_configuration_is_refused(name, capsys):
     train(FIRST)
@@ -90,6 +97,17 @@ def test_the_same_experiment_continues(old, new):
     assert start(FIRST.replace(old, new)) == 0
 
 
+def test_the_results_have_their_real_paths(monkeypatch, capsys):
+    summary = Path("runs/summarization/summary.json")
+    summary.parent.mkdir(parents=True)
+    summary.touch()
+    result = NodeResult(0, {"model": str(summary.parent)}, summary)
+    monkeypatch.setattr("shoal.launcher.node.run_node", lambda *_, **__: result)
+    for options in ("", "--json"):
+        assert start(f"{options} train.py --task_key summarization") == 0
+        assert "runs/summarization" in capsys.readouterr().out
+
+
 def test_a_command_can_be_corrected_until_it_has_trained():
     assert start("train.py --mistyped") == start("train.py --right") == 0
 
@@ -99,6 +117,22 @@ def test_resume_changes_the_command_on_purpose_and_keeps_omitted_options():
     assert start("train.py --epochs 2", "--resume") == 0
     assert start("--seed 1 train.py --epochs 2") == 0
     assert start("--seed 1 train.py --epochs 1") == 2
+
+
+def test_the_advice_for_an_omitted_option_works(capsys):
+    train("--max-steps 100 train.py")
+    assert start("train.py") == 2
+    assert "To continue that run, add `--max-steps 100`, since" in capsys.readouterr().err
+    assert start("--max-steps 100 train.py") == 0
+    assert start("--max-steps 200 train.py", "--resume") == start("--max-steps 200 train.py") == 0
+
+
+def test_an_option_that_a_resume_has_replaced_is_not_asked_for(capsys):
+    train("--global-batch 8 train.py")
+    command = "--batch-policy proportional train.py"
+    assert start(command) == 2
+    assert "with this command, start it once with --resume" in capsys.readouterr().err
+    assert start(command, "--resume") == start(command) == 0
 
 
 def test_a_joined_machine_that_takes_over_does_not_change_the_command():

@@ -17,6 +17,7 @@ import typer
 from typer.core import TyperCommand
 
 from shoal._support.console import LiveDisplay, echo
+from shoal._support.masking import showing_results
 from shoal._support.urls import parse_url
 from shoal.cli.options import (
     BATCH_SETTINGS,
@@ -1078,7 +1079,7 @@ def _launch(
 
         result = run_on_ray(config, stream, ray, ray_resources, on_finish)
     # A closed pipe must not change the exit code.
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError), showing_results():
         if as_json and result.summary is not None:
             echo(to_json(result.summary))
         elif result.summary_path is not None:

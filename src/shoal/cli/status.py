@@ -14,6 +14,7 @@ from typing import Annotated, Any
 import typer
 
 from shoal._support.console import echo
+from shoal._support.masking import showing_results
 from shoal._support.processes import interrupt_on
 from shoal._support.urls import parse_url
 from shoal.errors import UsageError
@@ -84,7 +85,8 @@ def _show(run: Path, cache: Path, *, watch: bool, as_json: bool) -> None:
             found |= {"state": "unreachable", "read_error": str(error)}
         if watch and not as_json:
             Console().clear()
-        echo(json.dumps(found) if as_json else format_status(found))
+        with showing_results():
+            echo(json.dumps(found) if as_json else format_status(found))
         if not watch or found["state"] in ("finished", "stopped", "failed"):
             return
         time.sleep(WATCH_SECONDS)

@@ -1,7 +1,7 @@
 """Let ``--auto-resume`` continue or join only the run of the same command.
 
 Nobody reads its warnings, so another experiment in the same run directory would end with the first one's
-model. Secrets are left out of the comparison, and so are the options that say where and on how many
+model. Credentials are left out of the comparison, and so are the options that say where and on how many
 workers the run trains.
 """
 
@@ -82,9 +82,30 @@ def check_same_command(
     if stored and (differences := list(_list_differences(stored, own, is_finished))):
         raise UsageError(
             f"--auto-resume continues only the same command, and {location} has another. "
-            f"{' '.join(differences)} For a new experiment, choose another --run-dir. To continue that "
-            "run with this command, start it once with --resume in place of --auto-resume."
+            f"{' '.join(differences)} For a new experiment, choose another --run-dir. "
+            f"{_advise_continuing(stored['options'] or {}, own['options'])}"
         )
+
+
+def _advise_continuing(stored: Mapping[str, str], own: Mapping[str, str]) -> str:
+    once = "start it once with --resume in place of --auto-resume."
+    resumed = _update_options(stored, own)
+    if kept := [word for item in resumed.items() if item[0] not in own for word in item]:
+        return (
+            f"To continue that run, add `{shlex.join(kept)}`, since a resume keeps an omitted option. "
+            f"To change a value or anything else, {once}"
+        )
+    return f"To continue that run with this command, {once}"
+
+
+def _update_options(stored: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Return the options of a resumed run, as :meth:`RunOverrides.updated_by` chooses them."""
+    replaced: tuple[str, ...] = ()
+    if "--batch-policy" in given:
+        replaced = ("--global-batch", "--batch-growth")
+    elif "--global-batch" in given:
+        replaced = ("--batch-policy",)
+    return {name: value for name, value in stored.items() if name not in replaced} | dict(given)
 
 
 def refuse_start_from_zero(events: Sequence[Mapping[str, Any]], location: str | Path) -> None:
@@ -115,7 +136,9 @@ def _read_command(events: Sequence[Mapping[str, Any]]) -> Description | None:
     }
     if not all("command" in row for row in starts):
         return {**command, "options": None}
-    options = {name: value for row in starts for name, value in row["command"]["options"].items()}
+    options: dict[str, str] = {}
+    for row in starts:
+        options = _update_options(options, row["command"]["options"])
     return {**command, "options": options}
 
 
