@@ -23,6 +23,7 @@ from shoal.fleet.checkpoint.log_ends import describe_lost_rows
 from shoal.launcher.storage.bucket import pacing, staying_files
 from shoal.launcher.storage.bucket.results import find_results
 from shoal.launcher.storage.bucket.storage import BucketStorage
+from shoal.launcher.storage.lease import LeaseRecord, StoredLease
 from shoal.launcher.worker.setup_files import SetupGuard
 from tests.launcher.bucket.test_mirror import create_uploader, record_calls, write_files
 from tests.launcher.supervised import until
@@ -147,7 +148,7 @@ def test_hidden_files_stay_and_are_named(machine, read, monkeypatch, outputs, is
     first = machine("first")
     monkeypatch.setenv("HOME", str(first.directory))
     write_files(first.directory, {".bash_history": b"secret"})
-    hidden = [".aws/sso/token", ".env", "out/.env", "out/.hydra/.env", "run/out/.env"]
+    hidden = [".aws/sso/token", ".env", "out/.env", "out/.hydra/.env", "run/.env", "run/out/.env"]
     shown = ["out/.hydra/config.yaml", "out/dcp/.metadata"]
     with first.worker(outputs=outputs) as saved:
         if not is_in_setup:
@@ -278,12 +279,29 @@ def test_a_directory_that_the_set_up_enters_is_a_working_directory(machine, read
     assert sorted(read(f"external-files{tmp_path}")) == ["work/.hydra/overrides", "work/large"]
 
 
+def test_what_stays_is_kept_when_the_run_has_ended_elsewhere(machine, monkeypatch):
+    first, lines = machine("first"), []
+    staying = dict.fromkeys([".env", "checkpoints/.mine", "out/.state/x"], b"only here")
+    with first.worker() as saved:
+        train(saved)
+        write_files(first.run_dir, staying | {"out/result": b"1", ".launch": b"earlier"})
+    storage = BucketStorage(Bucket(first.url), first.run_dir, 0, lines.append)
+    finished = StoredLease(LeaseRecord(seconds=1, exit_code=0))
+    monkeypatch.setattr(storage.lease, "read", lambda: finished)
+    for _ in range(2):
+        storage.fetch_if_finished()
+    (kept,) = first.directory.glob("run~*")
+    files = filter(Path.is_file, kept.rglob("*"))
+    assert {str(path.relative_to(kept)): path.read_bytes() for path in files} == staying
+    assert lines == [f"The run has continued without the files that are now in {kept}."]
+
+
 def test_the_launcher_names_what_is_new_and_stays(machine, monkeypatch):
     monkeypatch.setattr("shoal.launcher.storage.bucket.storage._NAMED_FILES", 2)
     first, lines = machine("first"), []
     write_files(first.directory, {"old": b"1", "data/old": b"1"})
     since_ns = (first.directory / "data/old").stat().st_ctime_ns + 1
-    tick = first.run_dir / ".tick"
+    tick = first.run_dir / "tick.lock"
     until(lambda: tick.touch() or tick.stat().st_ctime_ns >= since_ns, "the file clock's next tick")
     with first.worker() as saved:
         train(saved)

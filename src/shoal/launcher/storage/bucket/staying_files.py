@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,12 @@ from shoal._support.file_versions import is_directory, shorten
 from shoal._support.upload_notes import LAUNCH_FILE, UploadNotes, leads_to_result, name_key
 
 _LEAF_LINKS = 2  # A directory has this many links if it has no subdirectory.
+_SHOALS_HIDDEN = re.compile(
+    r"(\.(launch|first-launch|machine|notes|writers|not-uploaded(\.txt)?|unsent"
+    r"|created|saves|setup|primary|probe\.[^/]*)"
+    r"|checkpoints/(.*/)?\.(skipped|step-[^/]*|[^/]*\.part))(/.*)?",
+    re.DOTALL,
+)
 
 
 def list_staying(bucket: Bucket, run_dir: Path, since_ns: int) -> list[Path]:
@@ -37,6 +44,14 @@ def list_staying(bucket: Bucket, run_dir: Path, since_ns: int) -> list[Path]:
     return sorted(paths, key=lambda path: (not is_weights(path.name), len(path.parts), path))
 
 
+def list_only_copies(run_dir: Path) -> list[Path]:
+    """Return the script's files and directories in a launcher's directory that are never uploaded."""
+    found = {path for path in _list_in_run_directory(run_dir) if path.is_relative_to(run_dir)}
+    return sorted(
+        path for path in found if found.isdisjoint(path.parents) and not path.is_symlink()
+    )
+
+
 def _list_new(directory: Path, since_ns: int) -> Iterator[Path]:
     """Yield the entries made since then. It enters no hidden directory, and no other file system."""
     with contextlib.suppress(OSError):
@@ -58,13 +73,13 @@ def _list_new(directory: Path, since_ns: int) -> Iterator[Path]:
 
 
 def _list_in_run_directory(run_dir: Path) -> Iterator[Path]:
-    """Yield what stands for a file that stays, and the hidden entries of the script's directories."""
+    """Yield what stands for a file that stays, and the script's hidden entries."""
     for top, folders, files in os.walk(run_dir):
         for path in (Path(top, name) for name in (*folders, *files)):
             name = path.relative_to(run_dir).as_posix() + "/" * path.is_dir()
-            if name.startswith((".", "checkpoints/.")) or is_scratch(name):
+            if _SHOALS_HIDDEN.fullmatch(name) or is_scratch(name):
                 continue
-            if is_hidden(name) and path.parent != run_dir:
+            if is_hidden(name):
                 yield path
             elif path.exists() and not is_directory(path) and not leads_to_result(path, run_dir):
                 yield path.readlink() if name.startswith(f"{EXTERNAL_FILES}/") else path

@@ -38,7 +38,7 @@ from shoal.launcher.storage.bucket import admission, mirror
 from shoal.launcher.storage.bucket.copy import is_read_by_commands, name_directory
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, BucketLease, check_holder
 from shoal.launcher.storage.bucket.results import find_results
-from shoal.launcher.storage.bucket.staying_files import list_staying
+from shoal.launcher.storage.bucket.staying_files import list_only_copies, list_staying
 from shoal.launcher.storage.directory import publish_address
 from shoal.launcher.storage.lease import (
     HeldLease,
@@ -288,9 +288,14 @@ class BucketStorage(RunStorage):
             self._uploader.close()
             self._uploader = None
         is_foreign = any(directory.glob("*")) and not (directory / LAUNCH_FILE).exists()
-        if is_foreign or (directory / _UNSENT_FILE).exists():
-            kept = directory.with_name(f"{directory.name}~{secrets.token_hex(4)}")
-            directory.rename(kept)
+        keeps_all = is_foreign or (directory / _UNSENT_FILE).exists()
+        kept = directory.with_name(f"{directory.name}~{secrets.token_hex(4)}")
+        # The rest is in the bucket, and a copy of it for each launch would fill the disk.
+        for path in [directory] if keeps_all else list_only_copies(directory):
+            target = kept / path.relative_to(directory)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            path.rename(target)
+        if kept.exists():
             self.print_line(f"The run has continued without the files that are now in {kept}.")
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
