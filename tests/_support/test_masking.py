@@ -17,7 +17,7 @@ from shoal._support.masking import (
 )
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.integrations.shared.command import RunCommand
+from shoal.integrations.shared.command import RunCommand, build_variables
 
 SECRET = "marked-s3cret"
 RANDOM_TOKEN = "x_Qm7Tz0Lk4Vb9Rw2Hs8Nd5Yc"
@@ -175,6 +175,14 @@ def test_a_suggested_command_has_no_secret():
     assert command.format_with_adapter("lightning") == (
         "shoal run --tls-key key.pem --adapt lightning a.py --password '***'"
     )
+
+
+def test_a_workers_variables_have_no_secret():
+    command = RunCommand(
+        options=[["--notice-command", f"a --token {SECRET}"]], program=["a.py", "--token", SECRET]
+    )
+    variables = str(build_variables("lightning", command))
+    assert "a.py" in variables and SECRET not in variables
 
 
 def test_a_renewed_token_leaves_the_command_the_same():

@@ -46,10 +46,12 @@ def train_transformers():
         def _load_from_checkpoint(self, *args, **kwargs):
             super()._load_from_checkpoint(*args, **kwargs)
 
-    options = {"use_cpu": True, "report_to": [], "save_strategy": "no", "max_steps": 2}
+    options = {"use_cpu": True, "report_to": [], "max_steps": 2}
     arguments = TrainingArguments("out", hub_token=token, **options)
     trainer = LoadingTrainer(Model(), arguments, train_dataset=[{"labels": row} for row in DATA])
     trainer.train()
+    trainer.save_model()
+    assert trainer.args.hub_token == token
     return trainer.model
 
 
@@ -69,8 +71,7 @@ def train_lightning():
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
     module = Module(api_key=token)
-    options = {"logger": False, "enable_checkpointing": False, "default_root_dir": "out"}
-    trainer = L.Trainer(max_epochs=1, accelerator="cpu", **options)
+    trainer = L.Trainer(max_epochs=1, accelerator="cpu", default_root_dir="out")
     trainer.fit(module, torch.utils.data.DataLoader(DATA, 4))
     return module
 

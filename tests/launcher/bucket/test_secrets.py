@@ -1,6 +1,9 @@
 """A run's secrets reach no object of its bucket, no file of shoal's and no message."""
 
+import io
 import os
+import re
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -13,6 +16,15 @@ from tests.launcher.bucket import server
 
 MARK = "marked-s3cret"
 SCRIPT = Path(__file__).with_name("secret_script.py")
+# The script asks for its hyperparameters to be stored in these.
+LIGHTNINGS_FILES = re.compile(r".*/lightning_logs/version_\d/(hparams\.yaml|events\..*|.*\.ckpt)")
+
+
+def read_members(data):
+    if not zipfile.is_zipfile(io.BytesIO(data)):
+        return b""
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        return b"".join(map(archive.read, archive.namelist()))
 
 
 @pytest.mark.processes
@@ -56,5 +68,18 @@ def test_a_planted_secret_is_found_nowhere(kind, url, tmp_path, monkeypatch, cap
     assert b"--hub_token, ***" in found["report.html"]
     assert "external-files/out/final.pt" in found
     assert any(key.startswith("checkpoints/files/") for key in found)
+    if kind == "transformers":
+        for directory in ("out", "out/checkpoint-2"):
+            assert b"hub_token" in read_members(
+                found[f"external-files/{directory}/training_args.bin"]
+            )
+    if kind == "lightning":
+        assert any(key.endswith(".ckpt") for key in found)
+    assert not re.search(r"stay on this machine:.*runs/", output), output
+    found = {
+        n: data + read_members(data)
+        for n, data in found.items()
+        if not LIGHTNINGS_FILES.fullmatch(n)
+    }
     forms = [form for text in (MARK, server.SECRET) for form in (text, text.encode().hex())]
     assert [name for name, data in found.items() if any(f.encode() in data for f in forms)] == []

@@ -6,7 +6,7 @@ import json
 import shlex
 import sys
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from itertools import chain
 
 from shoal._support.masking import mask_secrets
@@ -33,7 +33,9 @@ class RunCommand:
     program: Sequence[str] = ()
 
     def to_json(self) -> str:
-        return json.dumps(asdict(self))
+        """Leave the secrets out, because scripts and trackers log their environment."""
+        options = [list(map(mask_secrets, option)) for option in self.options]
+        return json.dumps({"options": options, "program": mask_secrets(list(self.program))})
 
     @classmethod
     def from_environment(cls) -> RunCommand:

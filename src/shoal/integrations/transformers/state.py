@@ -23,11 +23,11 @@ from transformers.trainer import (
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from shoal._support.masking import list_secrets
 from shoal.fleet.script.advice import advise
 from shoal.fleet.session import Lifecycle
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
+from shoal.integrations.hugging_face.training_arguments import blank_secrets
 from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.models import keeping_weights
 from shoal.integrations.shared.rank_entries import SaveHooks
@@ -190,9 +190,7 @@ class TransformersState:
 
         def write(directory: str) -> None:
             state = copy.deepcopy(trainer.state)
-            # The Trainer pickles its arguments, with `hub_token` among them.
-            texts = {k: v for k, v in vars(trainer.args).items() if isinstance(v, str)}
-            secrets = {k: None for k, v in texts.items() if list_secrets({k: v})}
+            secrets = blank_secrets(trainer.args)  # The Trainer pickles its arguments.
             with (
                 patching(trainer.args, output_dir=directory, push_to_hub=False, **secrets),
                 patching(trainer, state=state, current_flos=0, _is_fleet_open=False),
