@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,20 @@ def test_a_stored_workload_needs_its_secret_again(spec, monkeypatch):
         _ = open_study("study")[1].resolved
     monkeypatch.setenv(SECRETS_VARIABLE, json.dumps([SECRET]))
     assert open_study("study")[1].resolved.name == "custom"
+
+
+def test_a_masked_setting_tells_studies_apart(spec):
+    def choose(data):
+        return replace(spec, workload_parameters={**spec.workload_parameters, "data_key": data})
+
+    Path("workload.py").write_text(
+        Path("workload.py").read_text().replace("(hub_token)", "(hub_token, data_key)")
+    )
+    directory = StudyDirectory(Path("study"))
+    for _ in range(2):
+        begin(directory, choose("sst2"), confirm_seeds=0)
+    with pytest.raises(UsageError, match=r"holds another study.*data_key"):
+        begin(directory, choose("mnli"), confirm_seeds=0)
 
 
 def test_a_study_that_has_stored_its_secret_continues_unchanged(spec):
