@@ -15,8 +15,9 @@ TESTS = Path(__file__).parents[2]
 TOOLS = {"lightning": "lightning_tool.py", "transformers": "trainer_tool.py"}
 
 
+@pytest.mark.parametrize("is_shipped", [False, True])
 @pytest.mark.parametrize("framework", TOOLS)
-def test_a_tool_on_two_nodes_leaves_its_files_after_a_kill(tmp_path, framework):
+def test_a_tool_on_two_nodes_leaves_its_files_after_a_kill(tmp_path, framework, is_shipped):
     tool = TESTS / "check" / TOOLS[framework]
     options = ["--adapt", framework, "--workers=2:2"]
     local = tmp_path / "local"
@@ -25,7 +26,8 @@ def test_a_tool_on_two_nodes_leaves_its_files_after_a_kill(tmp_path, framework):
     subprocess.run(command, cwd=local, check=True)
 
     with Site(tmp_path) as site:
-        site.out = site.code / "runs" / "out"
+        if not is_shipped:
+            site.out = site.code / "runs" / "out"
         shutil.copy(tool, site.code / "train.py")
         (site.code / "kill.toml").write_text('[[event]]\nat_step = 2\nkill = 1\nname = "w0"\n')
         site.cluster.add_node()
@@ -35,6 +37,7 @@ def test_a_tool_on_two_nodes_leaves_its_files_after_a_kill(tmp_path, framework):
         assert [row["worker"] for row in site.events("worker_placed")] == ["w0", "w1", "w2"]
 
     # The kill comes at any moment, also between a step's commit and its row in the log.
-    comparison = compare_runs(local / "out", site.code / "out", ignore=["logs"])
+    results = site.out / "external-files" if is_shipped else site.code
+    comparison = compare_runs(local / "out", results / "out", ignore=["logs"])
     assert [str(each) for each in comparison.differences] == []
     assert any(name.endswith(("final.pt", ".safetensors")) for name in comparison.compared)

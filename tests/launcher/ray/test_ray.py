@@ -142,6 +142,21 @@ def test_fleet_follows_nodes_without_restarting_survivors(tmp_path):
 
 
 @pytest.mark.release_check
+def test_what_a_script_writes_to_its_working_directory_is_kept(tmp_path):
+    script = "import sibling\nwith open('log.txt', 'a') as log: log.write(sibling.ROW)"
+    with Site(tmp_path) as site:
+        site.cluster.add_node()
+        site.write_script(script)
+        (site.code / "log.txt").write_text("old ")
+        for row, options in [("one ", []), ("two ", ["--resume"])]:
+            (site.code / "sibling.py").write_text(f"ROW = {row!r}")
+            assert site.run(*options, "train.py").wait(SECONDS) == 0
+        kept = {path.name: path.read_text() for path in (site.out / "external-files").iterdir()}
+        assert kept == {"log.txt": "old one two "}
+        assert (site.code / "log.txt").read_text() == "old "
+
+
+@pytest.mark.release_check
 def test_actors_are_requested_when_the_batch_asks_for_them(tmp_path):
     with Site(tmp_path) as site:
         site.write_script(ASKING)
@@ -203,6 +218,7 @@ def test_bad_options_are_refused(tmp_path, capfd):
             (f"--ray=auto --join={address}", "Omit"),
             ("--ray=auto --groups=2 --group-by=machine", "Omit --group-by"),
             ("--ray-resource=CPU=2", "requires --ray"),
+            ("--ray=auto --run-dir=working_dir_files/_ray_pkg_1/runs/a", "Ray's temporary copy"),
             *(
                 (f"--ray=auto --ray-resource={text}", "Expected NAME=AMOUNT")
                 for text in ("2", "CPU", "CPU=0", "GPU=-1", "GPU=1.5", "GPU=nan", "GPU=inf")

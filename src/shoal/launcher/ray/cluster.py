@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import ray
 from ray._private.state import state as _ray_state
@@ -24,6 +25,8 @@ from shoal.launcher.rundir import RUNS
 
 CONNECT_SECONDS = 5.0
 HEALTH_CHECK_SECONDS = 30.0
+# The folder in which Ray unpacks working directories. `ray job submit` runs its command there.
+_TEMPORARY_COPIES = "working_dir_files"
 
 
 @dataclass(frozen=True)
@@ -32,7 +35,7 @@ class RayCluster:
 
     Attributes:
         directory: The absolute run or study directory, which all nodes must share.
-        ships_code: Whether processes run in Ray's copy of the working directory. Otherwise that
+        ships_code: Whether Ray sends the nodes a copy of the working directory. Otherwise that
             contains ``directory``, and they run in it directly.
     """
 
@@ -47,6 +50,12 @@ class RayCluster:
     def list_draining(self) -> set[str]:
         """Return the IDs of the nodes that Ray is about to remove. It has no public call for this."""
         return set(_ray_state.get_draining_nodes())
+
+    def find_shipped_copy(self) -> Path:
+        """Return Ray's copy of the working directory on this node."""
+        here = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}
+        task: Any = ray.remote(lambda: os.getcwd())
+        return Path(ray.get(task.options(num_cpus=0, label_selector=here).remote()))
 
     def locate(self, path: Path) -> Path:
         """Return the path under which processes on the nodes find a file of the user's code."""
@@ -88,6 +97,11 @@ def parse_resources(assignments: Sequence[str]) -> dict[str, float]:
 @contextlib.contextmanager
 def connect(address: str, directory: Path) -> Iterator[RayCluster]:
     """Connect to an existing cluster, or raise ``UsageError``. This never starts one."""
+    if _TEMPORARY_COPIES in directory.resolve().parts:
+        raise UsageError(
+            f"{directory} is in Ray's temporary copy of the job's working directory, which Ray "
+            "deletes. Choose a directory that all nodes mount, by its absolute path."
+        )
     _check_address(address)
     is_inside = directory.resolve().is_relative_to(Path.cwd())
     # Other runs' directories hold checkpoints and tokens.

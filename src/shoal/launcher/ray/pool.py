@@ -77,6 +77,7 @@ class ActorPool:
         files: The user's code, as returned by :meth:`RayCluster.locate`. Each node must have it.
 
     Attributes:
+        working_dir: Where processes start. A relative one is in Ray's copy on their node.
         draining: The IDs of the nodes that Ray is about to remove. No more processes start on them.
     """
 
@@ -85,8 +86,8 @@ class ActorPool:
     ) -> None:
         self._cluster = cluster
         self._resources = {name: amount for name, amount in resources.items() if amount}
-        self._cwd = Path() if cluster.ships_code else Path.cwd()
-        self._files = [self._cwd / path for path in files]
+        self.working_dir = Path() if cluster.ships_code else Path.cwd()
+        self._files = [self.working_dir / path for path in files]
         self._actor_class: Any = ray.remote(ProcessActor)
         self._slots: list[_Slot] = []
         self._refused_nodes: set[str] = set()
@@ -149,7 +150,7 @@ class ActorPool:
         if "GPU" not in self._resources:
             environment = {**environment, "CUDA_VISIBLE_DEVICES": ""}
         slot.call = slot.actor.start.remote(
-            program, arguments, environment, log.resolve(), self._cwd
+            program, arguments, environment, log.resolve(), self.working_dir
         )
         slot.state, slot.process = _State.RUNNING, RayProcess(slot.actor)
         return slot.process

@@ -9,12 +9,12 @@ import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TextIO
 
 import ray
 
+from shoal._support.bucket_keys import EXTERNAL_FILES
 from shoal._support.console import LiveDisplay
 from shoal._support.worker_env import ADVERTISE_VARIABLE, LEASE_VARIABLE
 from shoal.distributed.control.security import TLS_VARIABLES
@@ -27,6 +27,7 @@ from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.ray.actor import PACKAGE
 from shoal.launcher.ray.cluster import connect, parse_resources
 from shoal.launcher.ray.pool import ActorPool, RayProcess
+from shoal.launcher.ray.working_copy import working_copy
 from shoal.launcher.worker_group import Endpoint, WorkerGroup, build_environment
 
 
@@ -52,21 +53,32 @@ def run_on_ray(
             config = replace(config, bind=ray.util.get_node_ip_address())
         config = replace(config, train_script=cluster.locate(config.train_script))
         files = [config.train_script] if config.train_script.is_file() else []
-        with contextlib.closing(ActorPool(cluster, request, files)) as pool:
+        with (
+            contextlib.ExitStack() as after_workers,
+            contextlib.closing(ActorPool(cluster, request, files)) as pool,
+        ):
             pool.gather(config.first_workers, config.gather_seconds)
-            if cluster.ships_code:
-                text = (
-                    f"Workers run in temporary copies of {Path.cwd()}. Files that they write to "
-                    "relative paths are not kept."
-                )
-                if config.overrides.adapt:
-                    text += (
-                        " Only the tool saves the model, so give it an absolute output directory that all "
-                        "nodes mount."
+            shipped = cluster.find_shipped_copy() if cluster.ships_code else None
+
+            def create_workers(run: Endpoint, outputs: RunOutputs) -> RayWorkerGroup:
+                """This launcher has the run's lease by now, so it may write to its directory."""
+                if shipped is not None:
+                    pool.working_dir = cluster.directory / EXTERNAL_FILES
+                    after_workers.callback(_remove_if_empty, outputs.created)
+                    after_workers.enter_context(working_copy(shipped, pool.working_dir))
+                    outputs.print(
+                        f"The workers run in {pool.working_dir}, and their files stay there."
                     )
-                LiveDisplay(stream).print(text)
-            workers = partial(RayWorkerGroup, config, pool, max(1, int(request["CPU"])))
-            return run_node(config, stream, on_finish=on_finish, workers=workers)
+                return RayWorkerGroup(config, pool, max(1, int(request["CPU"])), run, outputs)
+
+            return run_node(config, stream, on_finish=on_finish, workers=create_workers)
+
+
+def _remove_if_empty(directories: Iterable[Path]) -> None:
+    """A refused start leaves none of the directories that it has created."""
+    for directory in directories:
+        with contextlib.suppress(OSError):
+            directory.rmdir()
 
 
 class RayWorkerGroup(WorkerGroup[RayProcess]):
