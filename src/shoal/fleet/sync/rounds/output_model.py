@@ -345,22 +345,14 @@ class OutputModelCache:
         Return whether the run had already ended at this step. It then has the mean of that time.
         """
         step = self.progress.step
-        own = self.executor.model
         if self._is_final_loaded and (final := self.final_state()):
-            state = {**unwrap_compiled(own).state_dict(), **final["model"]}
-            which = final.get("which", "mean")
-            self.served[which] = load_output_model(which, step, state, own)
+            self._serve({"which": "mean", **final})
             self._is_final_served = True
             return True
         self.load_final_state(None)
         which = "mean" if self.rounds.averages else self.rounds.default_output
         if step and self.rounds.rule.period is not None and which in ("mean", "near"):
-            mean = self.served[which].model
-            shared = set(own.parameters())
-            values = mean.state_dict(keep_vars=True).items()
-            kept = {name for name, v in values if not isinstance(v, Tensor) or v not in shared}
-            state = {name: value for name, value in mean.state_dict().items() if name in kept}
-            self._final = {"step": step, "which": which, "model": state}
+            self._final = {**self._save(self.served[which]), "step": step}
         return False
 
     def final_state(self) -> dict[str, Any] | None:
@@ -376,12 +368,25 @@ class OutputModelCache:
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return the latest model, for a worker that missed its exchange."""
-        last = self._last
-        return last and {"which": last.which, "step": last.step, "model": last.model.state_dict()}
+        return self._last and self._save(self._last)
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Cache the model received from a peer."""
-        self._last = load_output_model(
-            values["which"], values["step"], values["model"], self.executor.model
-        )
-        self.served[self._last.which] = self._last
+        self._last = self._serve(values)
+
+    def _save(self, output: OutputModel) -> dict[str, Any]:
+        """Leave out the frozen parameters, whose memory it shares with this worker's model."""
+        own = dict(unwrap_compiled(self.executor.model).named_parameters(remove_duplicate=False))
+        shared = {
+            name
+            for name, copied in output.model.named_parameters(remove_duplicate=False)
+            if name in own and type(copied) is nn.Parameter and copied.is_set_to(own[name])
+        }
+        state = {k: value for k, value in output.model.state_dict().items() if k not in shared}
+        return {"which": output.which, "step": output.step, "model": state}
+
+    def _serve(self, saved: Mapping[str, Any]) -> OutputModel:
+        own, which = self.executor.model, saved["which"]
+        state = {**unwrap_compiled(own).state_dict(), **saved["model"]}
+        self.served[which] = load_output_model(which, saved["step"], state, own)
+        return self.served[which]
