@@ -26,6 +26,7 @@ WITH_SECRETS = [
     ["--hub_token", "@@", "--lr", "3"],
     ["--wandb-api-key=@@"],
     ["--password", "@@"],
+    ["--pwd", "@@"],
     ["--hf_token_write", "@@"],
     ["--api_keys", "@@", "@@", "--lr", "3"],
     ["--db_pass", "@@", "a.yaml"],

@@ -35,7 +35,7 @@ _CREDENTIAL_NAME = re.compile(
     r"\b(api|access|account|auth|secret|private|wandb|comet|openai) ?keys?\b"
     r"|\b(api|access|auth|aws session|bearer|refresh|hub|hf|huggingface|github|wandb) ?tokens?\b"
     r"|\b(db|database|user|admin|root|smtp|proxy|redis) ?(pass|pwd)\b"
-    r"|(secret|password|passwd|passphrase|credential|\bauth|authorization)s?$|^token$"
+    r"|(secret|password|passwd|passphrase|credential|\bauth|authorization)s?$|^(token|pwd)$"
 )
 _AMBIGUOUS_NAME = re.compile(r"(token|\bkey|\bpass)$|\b(secret|password)\b")
 # As in `--eos_token` and `--text_key`. These are settings of training, which a report should show.
