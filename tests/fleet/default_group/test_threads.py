@@ -498,7 +498,7 @@ def test_a_plain_loop_may_have_several_backward_passes(form, script):
 
     def worker(world):
         model, optimizer = build()
-        with shoal.init(model, optimizer, world=world) as fleet:
+        with shoal.init(model, optimizer, world=world, scaling=shoal.scaling.Unscaled()) as fleet:
             fleet._session.steps.on_commit.append(
                 lambda step: steps.update({step.plan.start: step.plan.stop - step.plan.start})
             )
