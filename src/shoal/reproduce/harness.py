@@ -6,6 +6,7 @@ import contextlib
 import importlib.util
 import shlex
 from dataclasses import replace
+from pathlib import Path
 from typing import TextIO
 
 import torch
@@ -86,13 +87,21 @@ def _explain_skip(experiment: Experiment, options: ReproductionOptions) -> str |
     return None
 
 
+def _holds_reproduction(directory: Path) -> bool:
+    """Return whether it has a result, or the stored runs that one is made from."""
+    if has_signature(directory / "result.json", rb'(?s)"claims":.*"environment":'):
+        return True
+    runs = directory.glob("*/*.json")
+    return any(has_signature(path, rb'\A\{\s*"cell": .*\s*"fingerprint":') for path in runs)
+
+
 def _validate(paper: Paper, options: ReproductionOptions) -> None:
     for module, extra in {**paper.extras, **_EXTRAS}.items():
         if importlib.util.find_spec(module) is None:
             raise UsageError(f"{module} is not installed. Run: pip install 'shoal[{extra}]'")
     if options.directory.exists() and not options.directory.is_dir():
         raise UsageError(f"--out must be a directory, but {options.directory} is a file.")
-    if not has_signature(options.directory / "result.json", rb'(?s)"claims":.*"environment":'):
+    if not _holds_reproduction(options.directory):
         taken = list_taken(options.directory, ("result.json", "report.html", "figures/*.svg"))
         refuse_taken(options.directory, taken, "reproduction", "--out")
     if options.data is not None and not options.data.exists():
