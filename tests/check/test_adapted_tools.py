@@ -21,7 +21,7 @@ TOOLS = {"lightning": HERE / "lightning_tool.py", "transformers": HERE / "traine
     ],
     ids=["best", "names", "dated"],
 )
-@pytest.mark.ci_cases("best")
+@pytest.mark.release_check
 def test_a_tool_passes_and_leaves_no_file(tmp_path, framework, habits, file):
     code, report = check(tmp_path, "--adapt", framework, TOOLS[framework], *habits.split())
     assert (code, report["differences"]) == (0, []), report

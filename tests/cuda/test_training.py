@@ -204,7 +204,7 @@ TRAININGS = {
         variant=(*use_model("make_large_classifier()"), *LIGHTNING_TALLY),
     ),
 }
-CORE = ("lightning-frozen", "fsdp2")
+CORE = ("fsdp2",)
 
 
 @pytest.fixture(scope="module")

@@ -77,6 +77,7 @@ def test_every_listed_module_exists():
 
 
 @pytest.mark.processes
+@pytest.mark.release_check
 def test_a_start_a_join_and_a_resume_import_no_unused_feature(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     script = port_example().replace("19200", "1920")

@@ -27,6 +27,7 @@ def test_the_gpu_suite_passes_on_simulated_gpus(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
+@pytest.mark.release_check
 def test_tensors_are_where_a_ported_script_expects_them(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", "-m", "gpu", "tests/gpu/test_placement.py"]
     command.append(f"--basetemp={tmp_path / 'gpu'}")

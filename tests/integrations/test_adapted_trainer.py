@@ -22,6 +22,7 @@ def read_result(directory):
 
 
 @pytest.mark.parametrize("case", ["rank_tokens", "own_loader"])
+@pytest.mark.ci_cases("own_loader")
 def test_resumes_at_other_sizes_have_the_result_of_ddp(run, tmp_path, case):
     assert "Restart mode" in run("ddp", "--workers", "2", SCRIPT, case)
     run("shoal", *ADAPT, "--run-dir", "run", SCRIPT, case, stop=2, exit_code=75)

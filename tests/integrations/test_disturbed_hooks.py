@@ -115,7 +115,7 @@ def test_a_shrink_inside_an_epoch_keeps_its_means_exact(
 @pytest.mark.parametrize(
     "case", ["lightning", "lightning accumulate", "transformers", "transformers accumulate"]
 )
-@pytest.mark.ci_cases("lightning accumulate")
+@pytest.mark.release_check
 def test_resumes_at_other_sizes_change_no_file(run, tmp_path, undisturbed, case):
     job = Job(run, tmp_path / "job", undisturbed, *case.split())
     hook = "on_step_begin" if case.startswith("transformers") else "on_train_batch_start"

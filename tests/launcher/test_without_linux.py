@@ -32,6 +32,7 @@ fleet.save("model.safetensors")
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
+@pytest.mark.release_check
 def test_a_run_survives_a_kill_without_proc_and_the_calls_of_linux(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     paths = [str(Path(__file__).with_name("without_linux")), os.environ.get("PYTHONPATH", "")]
