@@ -58,3 +58,28 @@ def test_the_check_shares_one_gpu_by_itself(tmp_path):
 def test_the_check_leaves_the_local_ranks_of_a_script_on_the_cpu(tmp_path):
     report = check(port_example(), tmp_path, "--batch-policy=split:96")
     assert report["verdict"] == "same" and "survey on shared GPUs" not in report["scenarios"]
+
+
+SHARED_GPU = """
+import os, torch, torch.distributed as dist
+os.environ["NCCL_HOSTID"] = os.environ["RANK"]
+dist.init_process_group("nccl", device_id=torch.device("cuda", 0))
+torch.manual_seed(0)
+batch = torch.randn(6, 3, 4)
+own = slice(0, 2) if dist.get_rank() == 0 else slice(2, 6)
+results = []
+for layer, x in (torch.nn.BatchNorm1d(3), batch), (torch.nn.SyncBatchNorm(3).cuda(), batch[own].cuda()):
+    x = x.clone().requires_grad_()
+    layer(x).pow(3).sum().backward()
+    results.append((x.grad.cpu(), layer.running_var.cpu()))
+(whole_gradient, whole_variance), found = results
+torch.testing.assert_close(found, (whole_gradient[own], whole_variance), atol=1e-4, rtol=1e-4)
+dist.destroy_process_group()
+print("equal")
+"""
+
+
+def test_ranks_with_other_host_ids_share_a_gpu_and_synchronize_batch_norm(tmp_path):
+    (tmp_path / "train.py").write_text(SHARED_GPU)
+    options = "--nproc-per-node=2 --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0"
+    assert run(f"torchrun {options} train.py", tmp_path, 1).count("equal") == 2

@@ -51,7 +51,7 @@ def test_lightning_has_the_ranks_shares_and_pickles_of_ddp(run, tmp_path):
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.ci_cases("3")
+@pytest.mark.release_check
 def test_lightning_divides_its_ending_among_the_present_workers(run, tmp_path, workers):
     job, script = tmp_path / "job", (LIGHTNING, "devices=2", "ends")
     first = run("job", *start("lightning", 2), *script, stop=1, exit_code=75)
@@ -66,6 +66,7 @@ def test_lightning_divides_its_ending_among_the_present_workers(run, tmp_path, w
     assert (first + second).count(NOTE) == 1
 
 
+@pytest.mark.release_check
 def test_a_trainer_for_one_device_tests_and_predicts_the_whole_set(run, tmp_path):
     run("job", *start("lightning", 2), LIGHTNING, "devices=1")
     job, rows = tmp_path / "job", read_rows(tmp_path / "job")

@@ -103,6 +103,7 @@ def test_a_split_batch_has_the_result_of_ddp(run, tmp_path):
     assert_close(read_result(tmp_path / "shoal"), read_result(tmp_path / "ddp"))
 
 
+@pytest.mark.release_check
 def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_path):
     (tmp_path / "shoal").mkdir()
     (tmp_path / "shoal/kill").write_text("3")

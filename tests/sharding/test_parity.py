@@ -27,7 +27,7 @@ def run_without_shoal(directory, script, variables):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("mode", keep_in_ci(MODES, 2))
+@pytest.mark.parametrize("mode", keep_in_ci(MODES, 1))
 def test_results_equal_those_of_torch(run, mode):
     script = "llama.py" if "llama" in mode else "parity.py"
     variables = {"MODE": mode, "WORLD_SIZE": 4, "GLOO_SOCKET_IFNAME": "lo"}

@@ -181,6 +181,7 @@ save_file(dict(model.state_dict()), os.path.join(os.path.dirname(__file__), name
 """
 
 
+@pytest.mark.release_check
 def test_groups_refuse_different_data(run: Any) -> None:
     script = SHORT.replace("randn(48, 2)", "randn(48, 2) + group")
     one = run(script, "--groups", "2", "--workers", "2")
@@ -197,6 +198,7 @@ def test_a_group_compares_its_replicas_after_the_last_step(run: Any) -> None:
     assert "'1.bias' differs" in one.out + one.err
 
 
+@pytest.mark.release_check
 def test_groups_unfreeze_a_parameter_at_different_steps(run: Any, tmp_path: Path) -> None:
     from safetensors.torch import load_file
 

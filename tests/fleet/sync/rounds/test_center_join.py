@@ -71,7 +71,7 @@ for x in fleet.steps(torch.eye(200).repeat(10, 1), local_batch=2, max_steps=3000
     ],
     ids=["background", "failed download", "below the minimum"],
 )
-@pytest.mark.ci_cases("background", "failed download")
+@pytest.mark.ci_cases("failed download")
 def test_a_joiner_starts_from_the_center(tmp_path, rule, fails, event, downloads):
     (tmp_path / "events.toml").write_text(f"[[event]]\nat_step = 20\n{event} = 1\n")
     script = TRAIN.replace("RULE", f"sync_every=4, {rule}").replace("FAILS", str(fails))
