@@ -14,16 +14,15 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
-import torch
 from accelerate import PartialState
 from accelerate.utils import DistributedType
 from transformers.training_args import ParallelMode, TrainingArguments
 
-from shoal._support.masking import list_secrets, mask_secrets
 from shoal._support.patches import Patch, list_active
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.integrations.hugging_face.partial_state import report_ranks
+from shoal.integrations.hugging_face.secrets import save_without_secrets
 from shoal.integrations.shared import refusals
 from shoal.integrations.shared.command import format_restart_advice
 from shoal.integrations.shared.start import count_start_workers, read_start_rank
@@ -38,11 +37,6 @@ _STATE = Patch(
     "The `distributed_state` of a trainer's `TrainingArguments`",
     active="From their creation under `shoal run` on, or from `elastic()` or `ShoalTrainer()`",
     purpose="It has the type that it has under torchrun, and the rank and size follow the fleet.",
-)
-_SAVE = Patch(
-    "`torch.save`",
-    active="In a bucket, from the creation of a Hugging Face trainer on",
-    purpose="`training_args.bin` is uploaded, so it is saved without `hub_token` and other secrets.",
 )
 
 _hides_mode = [False]  # The last entry holds.
@@ -122,32 +116,7 @@ def claim_arguments(args: TrainingArguments) -> None:
         process_index=rank, local_process_index=rank, num_processes=count_start_workers()
     )
     _STATE.set(args, "distributed_state", state)
-    if worker_env.bucket_url and _SAVE not in list_active():
-        _save_without_secrets()
-
-
-def blank_secrets(args: TrainingArguments) -> dict[str, Any]:
-    """Return what to store in place of the fields that hold a secret, such as ``hub_token``."""
-    return {
-        name: None if isinstance(value, str) else mask_secrets({name: value})[name]
-        for name, value in vars(args).items()
-        if list_secrets({name: value})
-    }
-
-
-def _save_without_secrets() -> None:
-    """The arguments themselves keep them, since one method of Trainer both saves and pushes to the Hub."""
-    save = torch.save
-
-    @wraps(save)
-    def save_blanked(obj: Any, *arguments: Any, **options: Any) -> None:
-        if isinstance(obj, TrainingArguments):
-            obj = copy.copy(obj)
-            vars(obj).update(blank_secrets(obj))
-        save(obj, *arguments, **options)
-
-    save_blanked.__module__ = "torch"  # Pickle looks for it there.
-    _SAVE.set(torch, "save", save_blanked)
+    save_without_secrets()
 
 
 def refuse_options(args: TrainingArguments, options: refusals.Refusals) -> None:
