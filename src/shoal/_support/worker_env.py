@@ -32,10 +32,17 @@ REPLICA_SIZE_VARIABLE = "SHOAL_REPLICA_SIZE"
 OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
 START_SEED_VARIABLE = "SHOAL_START_SEED"
 ADAPT_VARIABLE = "SHOAL_ADAPT"
+RESTARTS_TRAINER_VARIABLE = "SHOAL_RESTARTS_TRAINER"
+FIRST_SIZE_VARIABLE = "SHOAL_FIRST_SIZE"
 COMMAND_VARIABLE = "SHOAL_USER_COMMAND"
 RESUME_ARGUMENTS_VARIABLE = "SHOAL_ADDS_ARGUMENTS"
 
-COMMON_VARIABLES = (START_SEED_VARIABLE, ADAPT_VARIABLE, RESUME_ARGUMENTS_VARIABLE)
+COMMON_VARIABLES = (
+    START_SEED_VARIABLE,
+    ADAPT_VARIABLE,
+    RESTARTS_TRAINER_VARIABLE,
+    RESUME_ARGUMENTS_VARIABLE,
+)
 """These are equal for all workers of a fork server, so its imports may read them."""
 
 
@@ -191,6 +198,17 @@ class WorkerEnvironment:
     def is_adapted(self) -> bool:
         """Whether the launcher applies an adapter to code that does not know about shoal."""
         return ADAPT_VARIABLE in self._variables
+
+    @property
+    def restarts_trainer(self) -> bool:
+        """Whether an adapted trainer runs its own loop, and all ranks restart from its checkpoint."""
+        return RESTARTS_TRAINER_VARIABLE in self._variables
+
+    @property
+    def first_size(self) -> int | None:
+        """For such a trainer, the world size whose steps the run takes at every size."""
+        text = self._variables.get(FIRST_SIZE_VARIABLE)
+        return int(text) if text else None
 
     @property
     def user_command(self) -> str:

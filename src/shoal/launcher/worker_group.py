@@ -23,11 +23,13 @@ from shoal._support.worker_env import (
     CHECKPOINT_SECONDS_VARIABLE,
     COMMAND_VARIABLE,
     CONTROL_VARIABLE,
+    FIRST_SIZE_VARIABLE,
     GROUP_VARIABLE,
     LEASE_VARIABLE,
     OVERRIDES_VARIABLE,
     PATIENCE_VARIABLE,
     REPLICA_SIZE_VARIABLE,
+    RESTARTS_TRAINER_VARIABLE,
     RESUME_ARGUMENTS_VARIABLE,
     RESUME_VARIABLE,
     RUN_DIR_VARIABLE,
@@ -267,6 +269,8 @@ def build_environment(
         RUN_FILES_VARIABLE,
         RESUME_ARGUMENTS_VARIABLE,
         ADAPT_VARIABLE,
+        RESTARTS_TRAINER_VARIABLE,
+        FIRST_SIZE_VARIABLE,
         COMMAND_VARIABLE,
     )
     for key in optional:
@@ -282,6 +286,8 @@ def build_environment(
     if config.resume_arguments or config.local_batch:
         environment[RESUME_ARGUMENTS_VARIABLE] = "1"
     environment |= build_variables(config.overrides.adapt, config.user_command)
+    if config.restarts_trainer:
+        environment[RESTARTS_TRAINER_VARIABLE] = "1"
     if not config.forks:
         environment[FORK_VARIABLE] = "0"
     if config.resume:

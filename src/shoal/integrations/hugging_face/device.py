@@ -11,6 +11,7 @@ from functools import cached_property, wraps
 from typing import Any
 
 from shoal._support.patches import Patch
+from shoal._support.worker_env import worker_env
 
 _DEVICE = Patch(
     "`transformers.TrainingArguments._setup_devices`, and during it `torch.cuda.set_device`",
@@ -33,6 +34,8 @@ def use_own_gpu(training_args: Any) -> None:
         return
 
     def _setup_devices(args: Any) -> Any:
+        if worker_env.restarts_trainer:  # It has torchrun's variables and process group.
+            return original.func(args)
         torch = sys.modules["torch"]
         own = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         set_device = torch.cuda.set_device
@@ -59,7 +62,7 @@ def load_on_own_gpu(modeling_utils: Any) -> None:
 
     @wraps(load)
     def from_pretrained(cls: type, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("device_map") is not None:
+        if kwargs.get("device_map") is not None and not worker_env.restarts_trainer:
             kwargs["device_map"] = correct_device_map(kwargs["device_map"])
         return load(cls, *args, **kwargs)
 

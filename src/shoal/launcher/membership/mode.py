@@ -17,6 +17,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from shoal._support.trainer_progress import TrainerProgress
+from shoal._support.worker_env import FIRST_SIZE_VARIABLE
 from shoal.distributed.control.http import HttpError, Text
 from shoal.distributed.control.supervisor_client import WATCH_SECONDS
 from shoal.launcher.membership.records import WorkerRecord
@@ -67,6 +69,7 @@ class Attempt:
         has_compiled_steps: Rank 0 steps inside ``torch.compile``, where nothing is counted.
         handles_sigterm, schedule_counts_workers: See :mod:`shoal.launcher.worker.script_traits`.
         adaptable_framework: The value of ``--adapt`` that would suit the script, if any would.
+        trainers: Each rank's last report of its adapted trainer. The dict is replaced, never changed.
     """
 
     number: int = 0
@@ -90,6 +93,13 @@ class Attempt:
     handles_sigterm: bool = False
     schedule_counts_workers: bool = False
     adaptable_framework: str = ""
+    trainers: dict[str, TrainerProgress] = field(default_factory=dict[str, TrainerProgress])
+
+    @property
+    def trainer(self) -> TrainerProgress:
+        """The highest value that any rank has reported for each field."""
+        rows = [vars(progress) for progress in (TrainerProgress(), *self.trainers.values())]
+        return TrainerProgress(**{name: max(row[name] for row in rows) for name in rows[0]})
 
     @property
     def has_stepped(self) -> bool:
@@ -114,6 +124,7 @@ class ModeService:
 
     Attributes:
         run_variables: The variables that are the same for the whole run.
+        restarts_trainer: See ``LaunchConfig``. It ends if the script calls shoal itself.
         has_node_per_worker: Each worker sees only its own device, as under Ray.
         absent_machines: How many more have to join before any script starts.
         refusal: Why the size cannot change now, if it cannot.
@@ -129,18 +140,22 @@ class ModeService:
         self.mode = Mode.UNDECIDED
         self.attempt = Attempt()
         self.run_variables: dict[str, str] = {}
+        self.restarts_trainer = False
         self.has_node_per_worker = False
         self.absent_machines = 0
         self.refusal = ""
         self.claimed_pattern: str | None = None
         self.claim: Callable[[list[str]], None] = lambda _names: None
         self.request_size: Callable[[int, bool], Reply] | None = None
+        self._report_numbers: dict[str, int] = {}
 
     def begin(self, mode: Mode, attempt: Attempt) -> None:
         """Let the waiting workers start as ``attempt``, if it is open."""
         with self._changed:
             self.mode = mode
             self.attempt = attempt
+            self.restarts_trainer &= mode is Mode.RESTART
+            self._report_numbers.clear()
             self._changed.notify_all()
 
     def stop_awaiting(self, machines: int) -> None:
@@ -227,6 +242,8 @@ class ModeService:
         }
         if self.mode is not Mode.ELASTIC:
             values["LOCAL_WORLD_SIZE"] = local_size
+        if self.restarts_trainer:
+            values[FIRST_SIZE_VARIABLE] = self.setup.start.fix_first_size(member.name, size)
         return self.run_variables | {name: str(value) for name, value in values.items()}
 
     def _name_node(self, member: WorkerRecord) -> str:
@@ -247,7 +264,8 @@ class ModeService:
         with self._changed:
             self._decide(Mode.RESTART)
             # Its steps may not be countable, so its files are worth keeping from now on.
-            self._registry.state.ever_committed |= self.mode is Mode.RESTART
+            if self.mode is Mode.RESTART and not self.restarts_trainer:
+                self._registry.state.ever_committed = True
             may_create = self.mode is not Mode.RESTART or self._admits(name)
             return {"may_continue": may_create and self.attempt.is_open}
 
@@ -301,6 +319,31 @@ class ModeService:
             attempt.steps = max(attempt.steps, steps)
             attempt.add_step_times(steps, times)
             member.row = row
+
+    def on_trainer_progress(self, name: str, number: int, writes: int, progress: Reply) -> None:
+        """Record a rank's ``TrainerProgress``. Two of its threads report, so a lower ``number`` is outdated."""
+        member = self._find(name)
+        report = TrainerProgress(**progress)
+        with self._changed:
+            if number < self._report_numbers.get(name, 0):
+                return
+            self._report_numbers[name] = number
+            attempt = self.attempt
+            previous = attempt.trainers.get(name, TrainerProgress())
+            attempt.trainers = attempt.trainers | {name: report}
+            row: dict[str, object] = {"attempt": attempt.number, "size": attempt.size}
+            row["writes"] = writes
+            if report.resumed_step >= 0:
+                row |= {"step": report.step, "total_steps": report.total_steps}
+                row["phase"] = "checkpoint" if report.is_saving else "training"
+                attempt.steps = max(attempt.steps, report.step - report.resumed_step)
+            self._registry.state.ever_committed |= attempt.steps > 0
+            if row != member.row:
+                attempt.active_at = self._registry.clock()
+            member.row = row
+            if report.step != previous.step:
+                member.advanced_at = self._registry.clock()
+                self._registry.wake()
 
     def on_claim_checkpoints(self, names: list[str]) -> None:
         """Record what a rank is about to write. See :mod:`shoal.launcher.checkpoint_ownership`."""

@@ -108,11 +108,7 @@ class RunStart:
         self._unused_results = []
         if self._overrides.adapt:
             # A tool derives its schedule from the world size, and the adapter its global batch.
-            if None not in self._starts:
-                size = self._overrides.world_size or previous or wanted
-                self._starts[None] = row = {"kind": "start_size", "workers": size}
-                self._registry.events.put(worker, row)
-            return self._starts[None]["workers"]
+            return self.fix_first_size(worker, previous or wanted)
         if size := self._overrides.world_size:
             self._unused_results = list(next(iter(self._starts.values()), {}).get("results", ()))
             return size
@@ -130,6 +126,14 @@ class RunStart:
             return wanted
         self._unused_results = list(start.get("results", ()))
         return size
+
+    def fix_first_size(self, worker: str, size: int) -> int:
+        """Under ``--adapt``, return the first size. A run without one stores ``--world-size`` or ``size``."""
+        if None not in self._starts:
+            row = {"kind": "start_size", "workers": self._overrides.world_size or size}
+            self._starts[None] = row
+            self._registry.events.put(worker, row)
+        return self._starts[None]["workers"]
 
     def note_description(
         self, described: Mapping[str, Any], size: int, results: Iterable[Result]

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from shoal.distributed.control.failover import SUPERVISOR_LOST_SIGNAL
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership.exit_decision import (
@@ -51,6 +52,10 @@ from shoal.launcher.worker_group import WorkerGroup
 # How long the next attempt waits for another machine to register its new workers.
 RETURN_SECONDS = 5.0
 _PORTING = "A script that calls shoal loses one step instead, and restarts only the failed worker."
+_RESTARTING_TRAINER = (
+    "The trainer runs its own loop. At a failure or a resize, it saves its last step, and all ranks "
+    "restart from there."
+)
 _ADAPTING = "This trainer can keep training through failures and resizes, with no edit:"
 
 
@@ -188,6 +193,8 @@ class RestartCoordinator:
         self._began_at = self._decided_at = self.registry.clock()
         if mode is not Mode.RESTART and self.config.replica_size > 1:
             text = f"Elastic mode: each replica is sharded over {self.config.replica_size} workers."
+        elif self.modes.restarts_trainer:
+            text = _RESTARTING_TRAINER
         elif framework := self.config.overrides.adapt:
             text = (
                 f"Elastic mode: with the {framework} adapter, a failure restarts only that worker."
@@ -200,7 +207,8 @@ class RestartCoordinator:
             self.modes.refusal = f"Another size needs a restart of the script. {HOW_TO_RESUME}"
             text = f"Restart mode: without --resume-args, a failure ends the run. {_PORTING}"
         self.outputs.record("mode", mode=mode, text=text)
-        if mode is Mode.RESTART and self.config.resume and self.config.resume_arguments is None:
+        knows_resume = self.config.resume_arguments is not None or self.modes.restarts_trainer
+        if mode is Mode.RESTART and self.config.resume and not knows_resume:
             self.outputs.note(
                 f"Warning: The script starts at step 0 unless its own arguments say otherwise. {HOW_TO_RESUME}"
             )
@@ -289,6 +297,8 @@ class RestartCoordinator:
         self._due_at = now + (min(drain_seconds, FAILURE_DRAIN_SECONDS) if is_failure else math.inf)
         self._phase = AttemptPhase.ENDING
         self.modes.attempt.is_open = False
+        if is_failure and self.modes.restarts_trainer:
+            self.modes.attempt.end_signal = SUPERVISOR_LOST_SIGNAL  # No step can be completed.
         self._had_stepped = self.modes.attempt.has_stepped
         self._ending = [*self._exited, *self.registry.alive()]
         for member in self._ending:

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from shoal._support.first_use import on_close, on_init
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
+from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.integrations.shared.command import RunCommand
@@ -50,7 +51,8 @@ def require_adapter() -> Iterator[None]:
     """Run the script in this block. Without ``--adapt``, do nothing.
 
     Raises:
-        UsageError: It steps an optimizer outside a trainer, starts another launcher, or creates no trainer.
+        UsageError: It starts another launcher, creates no trainer, or steps an optimizer in another
+            framework's. The elastic adapters also refuse a step outside any trainer.
     """
     if (framework := worker_env.adapted_framework) is None:
         yield
@@ -73,7 +75,7 @@ def require_adapter() -> Iterator[None]:
 
 
 class AdaptGuard:
-    """Watches one worker until ``shoal.init``, which an adapter calls before its first optimizer step."""
+    """Watches one worker until its trainer begins to train."""
 
     def __init__(self, framework: str) -> None:
         self._framework = framework
@@ -101,6 +103,7 @@ class AdaptGuard:
         if own is not None and own.launcher != other_launchers.INTERPRETER:
             self._check_launch(own)
         on_init.append(self.close)
+        trainer_link.on_training.append(self.close)
         on_close.append(self._note_training_end)
         _start_listeners.append(self._check_start)
         _add_audit_hook()
@@ -166,7 +169,10 @@ class AdaptGuard:
         running = find_running_trainer()
         if running is not None and running.framework != self._framework:
             self._refuse(f"{problem} {_suggest_framework(running.framework)}")
-        self._refuse(f"{problem} {_OTHER_LOOPS}")
+        if (
+            not worker_env.restarts_trainer
+        ):  # With torch's own process group, it is torchrun's step.
+            self._refuse(f"{problem} {_OTHER_LOOPS}")
 
     def _watch_torchrun(self, module: Any) -> None:
         def check(config: Any, entrypoint: Any, args: Sequence[Any], *_: Any, **__: Any) -> None:

@@ -28,7 +28,7 @@ def separate_generators(seed: int, label: str) -> None:
 
     Args:
         seed: That of :func:`seed_generators`.
-        label: Differs between the ranks, and between restarts.
+        label: Differs between the ranks. With the same label, a restart draws the same numbers.
     """
     common = derive_seeds(seed)
     own = derive_seeds(f"{seed} {label}")

@@ -1,20 +1,22 @@
 """A worker's connection to the supervisor while its script has not called shoal.
 
 It fetches torchrun's variables, and reports what decides the run's mode. In restart mode it stays for
-the whole run, and reports optimizer steps and the script's exception.
+the whole run, and reports the script's exception, and its optimizer steps or its adapted trainer's progress.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import importlib
+import itertools
 import logging
 import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,9 +26,11 @@ from shoal._support.patches import Patch, Undo
 from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
-from shoal._support.worker_env import worker_env
+from shoal._support.trainer_progress import trainer_link
+from shoal._support.worker_env import RESTARTS_TRAINER_VARIABLE, worker_env
 from shoal.errors import ResumableStop, ShoalError
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
+from shoal.launcher.drain import count_pending_bytes
 from shoal.launcher.size_placeholders import ACCUMULATION, fill_placeholders
 from shoal.launcher.worker import script_traits
 from shoal.launcher.worker.generators import separate_generators
@@ -39,6 +43,8 @@ _log = logging.getLogger(__name__)
 
 _REPORT_SECONDS = 0.25
 _RETRY_SECONDS = 1.0
+# A trainer's rank waits no longer for a supervisor, which may be gone, before it saves or exits.
+_LAST_CALL_SECONDS = 2.0
 _MAX_TRACEBACK_CHARACTERS = 1 << 16
 _TIMES_PER_REPORT = 1000
 _PROCESS_GROUP = Patch(
@@ -85,6 +91,15 @@ class ScriptLink:
         self._stop_noting_reads: Undo = lambda: None
         self._stop_counting: Undo = lambda: None
         self._reporter: BackgroundCaller | None = None
+        self._events: list[dict[str, object]] = []
+        self._sent_events = 0
+        self._report_numbers = itertools.count()
+        self._pending_bytes = 0
+
+    @property
+    def resumes_itself(self) -> bool:
+        """Whether the run is in restart mode, and no adapter looks after the script's files."""
+        return self.is_restart_mode and not worker_env.restarts_trainer
 
     @property
     def may_be_unported(self) -> bool:
@@ -136,7 +151,10 @@ class ScriptLink:
         self._port = reply["variables"].get("MASTER_PORT")
         self._is_rank_zero = reply["variables"].get("RANK") == "0"
         on_first_use.append(self._note_use)
-        self.uses_shoal = reply["mode"].startswith("elastic") or worker_env.is_adapted
+        if reply["mode"] != "restart":
+            os.environ.pop(RESTARTS_TRAINER_VARIABLE, None)  # The script has called shoal itself.
+        has_elastic_adapter = worker_env.is_adapted and not worker_env.restarts_trainer
+        self.uses_shoal = reply["mode"].startswith("elastic") or has_elastic_adapter
         self._stop_noting_reads = watch_reads(early_reads)
         if not self.uses_shoal:
             after_import("torch.optim.optimizer", self._count_steps)
@@ -148,7 +166,11 @@ class ScriptLink:
             present = int(reply["placeholders"][ACCUMULATION])
             after_import("transformers.trainer", lambda m: keep_length_groups(m, first, present))
         # An adapter has to keep its framework from creating a process group, before it is called.
-        after_import("shoal.integrations.shared.start", lambda _module: self._become_elastic())
+        # A restarted trainer's file handling shares the module `start` with them.
+        adapters_module = "run" if worker_env.restarts_trainer else "start"
+        after_import(
+            f"shoal.integrations.shared.{adapters_module}", lambda _module: self._become_elastic()
+        )
         arguments = [*arguments, *reply["arguments"]]
         return [fill_placeholders(argument, reply["placeholders"]) for argument in arguments]
 
@@ -177,12 +199,19 @@ class ScriptLink:
             return
         self.is_restart_mode = True
         self._stop_noting_reads()
-        end_setup()  # The script's own resume decides what becomes of its files.
+        label = os.environ[
+            "RANK"
+        ]  # A trainer's set-up must draw the same numbers at every restart.
+        if worker_env.restarts_trainer:
+            trainer_link.record = self._record_event
+            trainer_link.flush = self._flush_trainer
+        else:
+            end_setup()  # The script's own resume decides what becomes of its files.
+            label += f" {worker_env.name}"
+            after_import("accelerate.scheduler", self._watch_scheduler)
         os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
         if self._seed is not None:
-            label = f"{os.environ['RANK']} {worker_env.name}"
             separate_generators(self._seed, label)
-        after_import("accelerate.scheduler", self._watch_scheduler)
         self._reporter = BackgroundCaller(self._connect(), self._report, self._flush)
 
     def _watch_scheduler(self, module: Any) -> None:
@@ -209,8 +238,14 @@ class ScriptLink:
             else:
                 self.writes += 1  # It shows that the script is alive, but is no further step.
 
+        def show_life(*_args: object) -> None:
+            if not sys.modules["torch"].compiler.is_compiling():
+                self.writes += 1
+
         if not self.uses_shoal:
-            hook = module.register_optimizer_step_post_hook(count)
+            # An adapted trainer counts its own steps.
+            on_step = show_life if worker_env.restarts_trainer else count
+            hook = module.register_optimizer_step_post_hook(on_step)
             self._stop_counting = _STEPS.track(hook.remove)
 
     def _note_trainer(self) -> None:
@@ -249,9 +284,15 @@ class ScriptLink:
 
     def report_error(self, traceback: str) -> None:
         """Tell the supervisor of the script's exception, before the exit makes the peers fail too."""
-        if self.is_restart_mode and self._is_watching:
+        if not (self.is_restart_mode and self._is_watching):
+            return
+        body = {"traceback": traceback[-_MAX_TRACEBACK_CHARACTERS:]}
+        if worker_env.restarts_trainer:
+            with self._calling_briefly() as client:
+                client.call("script_error", body | {"name": worker_env.name})
+        else:
             with contextlib.suppress(ShoalError):
-                self._call("script_error", traceback=traceback[-_MAX_TRACEBACK_CHARACTERS:])
+                self._call("script_error", **body)
 
     def close(self) -> None:
         """Report the last steps."""
@@ -261,6 +302,11 @@ class ScriptLink:
     def _report(self, client: ControlClient, *, is_last: bool = False) -> float:
         from shoal.distributed.control.failover import check_lease
 
+        if worker_env.restarts_trainer:
+            self._report_trainer(client)
+            if not is_last:
+                check_lease()
+            return _REPORT_SECONDS
         check_lease()
         self._send_claims()
         steps = self._steps
@@ -279,6 +325,40 @@ class ScriptLink:
         client.call("script_progress", body)
         self._reported_steps = steps
         return _REPORT_SECONDS
+
+    def _record_event(self, kind: str, /, **fields: object) -> None:
+        self._events.append({"kind": kind, "time": time.time(), **fields})
+        if self._reporter is not None:
+            self._reporter.wake()
+
+    def _report_trainer(self, client: ControlClient) -> None:
+        """Any thread may call this. The supervisor ignores events that it has, and older progress."""
+        name = worker_env.name
+        first = self._sent_events
+        if rows := self._events[first:]:
+            client.call("event", {"name": name, "first": first, "rows": rows})
+            self._sent_events = first + len(rows)
+        number = next(self._report_numbers)
+        progress = dataclasses.asdict(trainer_link.progress)
+        if progress["is_saving"]:  # A checkpoint that grows shows that its writer does not hang.
+            pending_bytes = count_pending_bytes(worker_env.require_run_dir())
+            self.writes += pending_bytes != self._pending_bytes
+            self._pending_bytes = pending_bytes
+        body = {"name": name, "number": number, "writes": self.writes, "progress": progress}
+        client.call("trainer_progress", body)
+
+    def _flush_trainer(self) -> None:
+        if self._is_watching:
+            with self._calling_briefly() as client:
+                self._report_trainer(client)
+
+    @contextlib.contextmanager
+    def _calling_briefly(self) -> Iterator[ControlClient]:
+        from shoal.distributed.control.client import ControlClient
+
+        client = ControlClient(worker_env.control_address, worker_env.token, _LAST_CALL_SECONDS)
+        with contextlib.closing(client), contextlib.suppress(OSError, ShoalError):
+            yield client
 
     def _flush(self, client: ControlClient) -> None:
         with contextlib.suppress(OSError, ShoalError):

@@ -23,9 +23,7 @@ class RunningTrainer(NamedTuple):
     @property
     def is_adaptable(self) -> bool:
         """Whether ``--adapt`` would accept it."""
-        if self.framework == "lightning":
-            return _has_plain_strategy(self.trainer)
-        return _has_plain_loop(self.trainer)
+        return self.framework != "lightning" or _has_plain_strategy(self.trainer)
 
 
 def find_running_trainer() -> RunningTrainer | None:
@@ -43,12 +41,3 @@ def _has_plain_strategy(trainer: Any) -> bool:
     if not is_auto and refusals.name_unsupported_strategy(trainer.strategy):
         return False
     return not refusals.list_used(refusals.check_lightning_trainer(trainer))
-
-
-def _has_plain_loop(trainer: Any) -> bool:
-    options = {
-        **refusals.check_backends(trainer.args),
-        **refusals.check_training_arguments(trainer.args, is_adapted=True),
-        **refusals.check_trainer_loop(trainer),
-    }
-    return not refusals.list_used(options)

@@ -28,6 +28,7 @@ from shoal._support.processes import die_with_parent, set_exit_code
 from shoal._support.saved_files import SavedFiles, watch_saves
 from shoal._support.setup_end import end_setup, on_setup_end
 from shoal._support.stand_ins import on_stand_ins
+from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
 from shoal.launcher.forking.imports import LeadingImports
@@ -98,7 +99,7 @@ def hide_ranks_from_accelerate(module: Any) -> None:
     initialize = module.PartialState.__init__
 
     def initialize_alone(state: Any, *args: Any, **kwargs: Any) -> None:
-        if _link.may_be_unported:
+        if _link.may_be_unported or worker_env.restarts_trainer:
             return initialize(state, *args, **kwargs)
         hidden = {n: os.environ.pop(n) for n in ("LOCAL_RANK", "WORLD_SIZE") if n in os.environ}
         kwargs.pop("backend", None)  # A leftover ddp_backend names a group that does not exist.
@@ -134,7 +135,11 @@ def patch_tensorboardx(module: Any) -> None:
 
 def watch_for_trainers() -> None:
     """Under ``--adapt``, have the adapter applied once the script imports its framework."""
-    if worker_env.is_adapted:
+    if worker_env.restarts_trainer:
+        from shoal.trainers.transformers import install
+
+        install()
+    elif worker_env.is_adapted:
         from shoal.integrations import adapt
 
         adapt.watch_imports()
@@ -273,8 +278,8 @@ def find_import_root(script: str) -> str:
 
 def preload_and_fork(command: list[str], late: LateImports) -> None:
     """In a fork server, import what the script will, and return once in each worker."""
-    # The runner of `shoal check` takes a command, and that of `-m` a module.
-    command = command[command[0] == os.path.join(_PACKAGE, "check", "worker_script.py") :]
+    # The runners of `shoal check` take a command, and that of `-m` a module.
+    command = command[os.path.dirname(command[0]) == os.path.join(_PACKAGE, "check") :]
     imports = LeadingImports()
     sys.path[0] = find_import_root(command[0])
     if command[0] == os.path.join(_PACKAGE, "launcher", "worker", "module_main.py"):
@@ -298,7 +303,7 @@ def report_late_imports(late: LateImports) -> None:
     report = late.record(list_unseeded)
 
     def report_unless_restart_mode() -> None:
-        if not _link.is_restart_mode:  # There, set-up counts as over before the first step.
+        if not _link.resumes_itself:  # There, set-up counts as over before the first step.
             report()
 
     _link.on_first_step.append(report)
@@ -344,7 +349,7 @@ def upload_saves() -> SavedFiles | None:
     saved = watch_saves(worker_env.bucket_url, worker_env.require_run_dir(), worker_env.name)
 
     def end_unless_restart_mode() -> None:
-        if not _link.is_restart_mode:  # There, the script may still download its data.
+        if not _link.resumes_itself:  # There, the script may still download its data.
             saved.end_setup()
 
     _link.on_first_step.append(saved.end_setup)
@@ -380,9 +385,11 @@ def main(script: str, arguments: list[str]) -> int:
     view = show_first_view([script, *arguments])
     saved = upload_saves()
     on_stand_ins[:] = [guard_files]
+    has_raised = False
     try:
         if worker_env.is_launched:
             arguments = _link.start(worker_env.start_seed, arguments)
+            watch_for_trainers()  # The run may have turned out to be elastic.
             correct_rank_holders()
         # In place, because the fork server's imports may refer to this list.
         sys.argv[:] = [script, *map(expand_macros, arguments)]
@@ -394,6 +401,7 @@ def main(script: str, arguments: list[str]) -> int:
         if not isinstance(error, SystemExit) or error.code not in (None, 0):
             # The fleet's exit handler reads this to tell a failure from a ``break``.
             sys.last_value = error
+            has_raised = True
             if view is not None and expected_exit_code(error) is None:
                 sys.stderr.write(view.note_failure())
         if not isinstance(error, Exception):
@@ -413,8 +421,12 @@ def main(script: str, arguments: list[str]) -> int:
         if status == RESUMABLE and was_unneeded():
             sys.stderr.write("shoal: This worker is no longer needed and exits without training.\n")
             return 0
+        if worker_env.restarts_trainer:  # The supervisor cannot read another machine's logs.
+            _link.report_error(hide_secrets(f"shoal: {error}"))
         return end_output(status, f"shoal: {error}\n")
     finally:
+        if has_raised:
+            trainer_link.on_script_error()
         _link.close()
         late.close()
         if saved is not None:
@@ -423,7 +435,7 @@ def main(script: str, arguments: list[str]) -> int:
         skip_final_collections()
         if saved is not None:
             has_failed = hasattr(sys, "last_value")
-            is_complete = saved.close(is_restart_mode=_link.is_restart_mode, has_failed=has_failed)
+            is_complete = saved.close(is_restart_mode=_link.resumes_itself, has_failed=has_failed)
             if not (is_complete or has_failed):
                 set_exit_code(RESUMABLE)
     return 0
