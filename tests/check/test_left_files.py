@@ -184,3 +184,20 @@ def test_reading_calls_nothing_that_a_pickle_names(tmp_path, monkeypatch, name):
     content = FileReader().read([tmp_path / name])
     assert (content.error, "mkdir" in repr(content.tree)) == ("", True)
     assert not Path("made").exists()
+
+
+def test_an_exact_comparison_finds_the_last_bit_of_a_large_tensor_but_no_time(
+    tmp_path, monkeypatch
+):
+    def read(name, first, seconds):
+        weights = torch.full([2**16], 1000.0)
+        weights[0] = first
+        (tmp_path / name).mkdir()
+        monkeypatch.chdir(tmp_path / name)
+        torch.save({"weights": weights, "train_runtime": seconds}, "model.pt")
+        return read_left_files([Path.cwd() / "model.pt"], tmp_path / "run")
+
+    reference = read("reference", 1e-3, 1.0)
+    assert reference.list_exact_differences(read("slower", 1e-3, 2.0)) == []
+    (difference,) = reference.list_exact_differences(read("other", 1.000001e-3, 1.0))
+    assert (difference.place, difference.is_in_tensor) == ("model.pt['weights']", True)

@@ -1,6 +1,7 @@
-"""An unedited ``Trainer`` tool. With ``best``, a plain callback remembers the best score and saves it."""
+"""An unedited ``Trainer`` tool, with the habits that its arguments name."""
 
 import json
+import subprocess
 import sys
 from pathlib import Path
 
@@ -24,12 +25,22 @@ class SaveBest(TrainerCallback):
                 Path("best.json").write_text(json.dumps({"step": state.global_step}))
 
 
+class CountSteps(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        global steps_seen
+        steps_seen += 1
+        if "fails" in sys.argv and state.global_step == 3:
+            raise ValueError("a bad step")
+
+
 def make_rows(label):
     return [{"x": torch.ones(1), "labels": torch.tensor([label])}] * 16
 
 
+steps_seen = 0
 model = Model(1, 1)
-torch.nn.init.zeros_(model.weight)
+if "unseeded" not in sys.argv:
+    torch.nn.init.zeros_(model.weight)
 torch.nn.init.zeros_(model.bias)
 args = TrainingArguments(
     "out",
@@ -53,6 +64,13 @@ trainer = Trainer(
     eval_dataset=make_rows(0.0),
     callbacks=[EarlyStoppingCallback(4), *([SaveBest()] if "best" in sys.argv else [])],
 )
+trainer.add_callback(CountSteps())
 trainer.train()
 trainer.save_model()
 trainer.save_state()
+if "global" in sys.argv and trainer.is_world_process_zero():
+    Path("count.json").write_text(json.dumps({"steps": steps_seen}))
+if "uploads" in sys.argv:
+    if trainer.is_world_process_zero():
+        subprocess.run(["touch", "uploaded"], check=True)
+    trainer.accelerator.wait_for_everyone()

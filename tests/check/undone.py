@@ -10,14 +10,6 @@ def forget_attributes():
     patch(name, lambda self, script: None).start()
 
 
-def repeat_end_hooks():
-    run = "shoal.integrations.shared.run.TrainerRun"
-    is_due = property(lambda self: self.position.steps or self.fleet.epoch > self.position.epoch)
-    patch(f"{run}.is_epoch_end_due", is_due).start()
-    patch(f"{run}.ends_epoch_in_step", False).start()
-    patch("shoal.fleet.session.WorkerSession.complete_bodies", lambda self: None).start()
-
-
 def keep_own_names():
     patch("shoal.integrations.lightning.files._NAME_SETTINGS", ()).start()
 

@@ -19,7 +19,7 @@ _FINISHED_FRACTION = 0.8
 @dataclass(frozen=True)
 class Hazard:
     """A warning. ``kind`` is ``schedule``, ``shared_file``, ``guard``, ``stored_size``, ``seed``,
-    ``file``, ``held_batch``, ``caveat`` or ``note``."""
+    ``file``, ``held_batch``, ``restart``, ``caveat`` or ``note``."""
 
     kind: str
     text: str

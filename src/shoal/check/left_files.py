@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 
@@ -63,13 +64,28 @@ class LeftFiles:
         if not (differences := list(self._list_differences(other))):
             return
         repeat = read_repeat()
-        unrepeatable = set(map(_locate, self._list_differences(repeat))) if repeat else set()
-        differences = [each for each in differences if _locate(each) not in unrepeatable]
+        unrepeatable = self._list_differences(repeat) if repeat else ()
+        find_doubt = partial(self._find_doubt, is_adapted=is_adapted)
+        yield from self.list_findings(differences, unrepeatable, find_doubt)
+
+    def list_exact_differences(self, other: LeftFiles) -> list[Difference]:
+        """Return every difference from another run that is not in a time."""
+        return [each for each in self._compare_directories(other) if not _is_time(each)]
+
+    def list_findings(
+        self,
+        differences: Sequence[Difference],
+        unrepeatable: Iterable[Difference],
+        find_doubt: Callable[[Difference], str] = lambda _: "",
+    ) -> Iterator[Finding]:
+        """Describe each file's first difference, apart from those that undisturbed runs have too."""
+        places = set(map(_locate, unrepeatable))
+        differences = [each for each in differences if _locate(each) not in places]
         misplaced = _pair_misplaced(differences)
         for path, group in groupby(differences, lambda each: each.source):
             if path in misplaced.values():
                 continue
-            doubts = ((each, self._find_doubt(each, is_adapted=is_adapted)) for each in group)
+            doubts = ((each, find_doubt(each)) for each in group)
             first, doubt = min(doubts, key=lambda pair: bool(pair[1]))
             entry = ".".join(map(_name_key, first.keys))
             text = self._describe(first, entry)
@@ -77,10 +93,12 @@ class LeftFiles:
                 text += f". The run has {misplaced[path]} instead"
             yield Finding(path=path, entry=entry, text=text, doubt=doubt)
 
-    def _list_differences(self, other: LeftFiles) -> Iterator[Difference]:
+    def _compare_directories(self, other: LeftFiles) -> Iterator[Difference]:
         roots = str(self.run_dir), str(other.run_dir)
-        differences = DirectoryComparer(self.directory, other.directory, roots).compare()
-        return (each for each in differences if not _is_expected(each))
+        return DirectoryComparer(self.directory, other.directory, roots).compare()
+
+    def _list_differences(self, other: LeftFiles) -> Iterator[Difference]:
+        return (each for each in self._compare_directories(other) if not _is_expected(each))
 
     def _find_content(self, difference: Difference) -> Content | None:
         if isinstance(difference.actual, Content):
@@ -124,12 +142,20 @@ class LeftFiles:
         return f"{subject} {verb}: {difference.format_values()}"
 
 
-def read_left_files(paths: Iterable[Path], run_dir: Path) -> LeftFiles:
-    """A resumed worker has a new name, so a name in a path is replaced, and the newest worker's file counts."""
+def read_left_files(
+    paths: Iterable[Path], run_dir: Path, *, merges_workers: bool = True
+) -> LeftFiles:
+    """Read the files that a run has written.
+
+    Args:
+        merges_workers: a resumed worker has a new name, so a name in a path is replaced, and the newest
+            worker's file counts.
+    """
     names = {str(shorten(path)): path for path in paths if path.suffix != ".lock"}
-    ordered = sorted(names, key=lambda name: [*map(int, _WORKER.findall(name))])
-    newest = {_WORKER.sub(_ANY_WORKER, name): names[name] for name in ordered}
-    return LeftFiles(read_directory(newest, Path.cwd(), _READER), run_dir)
+    if merges_workers:
+        ordered = sorted(names, key=lambda name: [*map(int, _WORKER.findall(name))])
+        names = {_WORKER.sub(_ANY_WORKER, name): names[name] for name in ordered}
+    return LeftFiles(read_directory(names, Path.cwd(), _READER), run_dir)
 
 
 def _is_expected(difference: Difference) -> bool:
@@ -142,14 +168,21 @@ def _is_expected(difference: Difference) -> bool:
     values = difference.reference, difference.actual
     if all(isinstance(value, str) for value in values):
         first, second = (_WORKER.sub(_ANY_WORKER, value) for value in values)
-        if first == second or (_TIME.search(first) and tolerances.differ_in_figures(difference)):
+        if first == second:
             return True
     return (
-        tolerances.is_time(difference)
+        _is_time(difference)
         or tolerances.is_rounding(difference)
         or tolerances.is_random_state_file(difference)
-        or _is_named_as_time(difference)
     )
+
+
+def _is_time(difference: Difference) -> bool:
+    reference = difference.reference
+    is_timed_text = isinstance(reference, str) and bool(_TIME.search(reference))
+    if is_timed_text and tolerances.differ_in_figures(difference):
+        return True
+    return tolerances.is_time(difference) or _is_named_as_time(difference)
 
 
 def _is_named_as_time(difference: Difference) -> bool:

@@ -190,7 +190,7 @@ def run_scenario(directory: Path, launches: Iterable[Launch], *, reads_files: bo
         files = _read_files(run_dir, originals) if reads_files else None
     finally:
         shutil.rmtree(run_dir / "checkpoints", ignore_errors=True)
-        _undo_without_interruption(originals)
+        undo_without_interruption(originals)
     return Outcome(rows, events, errors.getvalue().strip(), files)
 
 
@@ -200,7 +200,7 @@ def _read_files(run_dir: Path, originals: Path) -> LeftFiles:
     return read_left_files(list_written(originals), run_dir)
 
 
-def _undo_without_interruption(originals: Path) -> None:
+def undo_without_interruption(originals: Path) -> None:
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         undo_changes(originals)

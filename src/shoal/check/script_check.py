@@ -19,6 +19,7 @@ from shoal.check import across_sizes, causes, comparison, hazards, resize
 from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, Difference, join_names
 from shoal.check.file_changes import undoing_if_killed
 from shoal.check.hazards import Hazard
+from shoal.check.report import CheckReport
 from shoal.check.scenarios import (
     CheckPlan,
     Launch,
@@ -29,6 +30,7 @@ from shoal.check.scenarios import (
     run_scenario,
 )
 from shoal.check.trace import FILE, FRAMEWORK, RANK, REPEATED, VARIABLE, Instructions, Row
+from shoal.check.trainer_check import TrainerCheck
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, count_gpus
@@ -40,45 +42,6 @@ if TYPE_CHECKING:
 WORKER_SCRIPT = Path(__file__).with_name("worker_script.py")
 _MAY_HOLD_TIMERS = ("registered", RANK, FRAMEWORK, VARIABLE)
 SURVEY_STEPS = 7
-EXIT_CODES = {"same": 0, "different": 1, "failed": 1, "inconclusive": 3}
-
-
-@dataclass
-class CheckReport:
-    """The result of a check. The command's ``--json`` prints these fields.
-
-    Attributes:
-        verdict: a key of ``EXIT_CODES``. ``failed`` means that the script fails on one worker.
-        compared: the quantities that were compared in every scenario.
-        compared_at_one_size: the other quantities, if runs with equally many workers were compared in them.
-        scenarios: those that were run.
-        scenario: the one that has the ``difference``.
-        difference: the first of ``differences``.
-        logs: the scenarios' directory, which is kept unless the verdict is ``same``.
-        differences: one for each variable, part and file that differs, and then the error or the difference
-            in training that ended the check, if there was one.
-        resizes: the numbers of workers that trained in the resize scenario, in order.
-        resize_warnings: what the run itself said about those changes.
-        not_checked: what that scenario, or the comparison of sizes, could not cover, each with the reason.
-        compared_files: those that the undisturbed run left, if a disturbed run's were compared with them.
-    """
-
-    verdict: str = "same"
-    steps: int = 0
-    epochs: int = 0
-    global_batch: int | None = None
-    compared: list[str] = field(default_factory=list[str])
-    compared_at_one_size: list[str] = field(default_factory=list[str])
-    scenarios: list[str] = field(default_factory=list[str])
-    scenario: str | None = None
-    difference: Difference | None = None
-    warnings: list[Hazard] = field(default_factory=list[Hazard])
-    logs: str | None = None
-    differences: list[Difference] = field(default_factory=list[Difference])
-    resizes: list[int] = field(default_factory=list[int])
-    resize_warnings: list[str] = field(default_factory=list[str])
-    not_checked: list[str] = field(default_factory=list[str])
-    compared_files: list[str] = field(default_factory=list[str])
 
 
 def check_script(
@@ -103,20 +66,10 @@ def check_script(
     scratch = Path(tempfile.mkdtemp(prefix="shoal-check-")).resolve()
     for name in ("originals", "tmp"):
         (scratch / name).mkdir()
-    script, *arguments = config.command
-    traced = LaunchConfig(
-        runner=WORKER_SCRIPT,
-        train_script=Path(script),
-        arguments=tuple(arguments),
-        run_dir=scratch,
-        start=config.replica_size,
-        replica_size=config.replica_size,
-        is_replica_size_given=config.is_replica_size_given,
-        overrides=replace(config.overrides, is_trial=True),
-        max_restarts=0,
-        user_command=config.user_command,
-    )
-    check = _ScriptCheck(traced, scratch, announce)
+    if config.restarts_trainer:
+        check = TrainerCheck(config, scratch, announce)
+    else:
+        check = _ScriptCheck(_add_tracing(config, scratch), scratch, announce)
     # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
     threading.Thread(target=importlib.import_module, args=["shoal.check.left_files"]).start()
     try:
@@ -132,6 +85,22 @@ def check_script(
         if check.report.logs is None and not any(scratch.glob("originals/*.json")):
             shutil.rmtree(scratch, ignore_errors=True)
     return check.report
+
+
+def _add_tracing(config: LaunchConfig, scratch: Path) -> LaunchConfig:
+    script, *arguments = config.command
+    return LaunchConfig(
+        runner=WORKER_SCRIPT,
+        train_script=Path(script),
+        arguments=tuple(arguments),
+        run_dir=scratch,
+        start=config.replica_size,
+        replica_size=config.replica_size,
+        is_replica_size_given=config.is_replica_size_given,
+        overrides=replace(config.overrides, is_trial=True),
+        max_restarts=0,
+        user_command=config.user_command,
+    )
 
 
 @dataclass

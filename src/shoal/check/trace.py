@@ -3,14 +3,14 @@
 A scenario's directory holds ``instructions.json``, the run directory ``run``, and one journal per worker
 in ``trace``. A row's ``kind`` is ``setup``, ``step``, ``waiting``, ``joining``, ``file``, ``guard``,
 ``caveat``, ``early_read``, ``note``, ``own_randomness``, ``skip``, ``resize_warning``, ``repeat``,
-``cut_short``, ``error`` or ``exit``.
+``cut_short``, ``fault``, ``error`` or ``exit``.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
@@ -48,6 +48,7 @@ class Instructions:
         total_samples: the real run's length, which schedules keep although epochs are cut short.
         variables: those that an undisturbed run changed, each with the name of its holder. One that is
             restored before the loop shows no change.
+        faults: the kills and the stop of a restarted ``Trainer``; see :mod:`shoal.check.trainer_check`.
     """
 
     is_survey: bool = False
@@ -63,6 +64,7 @@ class Instructions:
     finish_step: int | None = None
     total_samples: int | None = None
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
+    faults: Sequence[Row] = ()
 
     def write(self, directory: Path) -> None:
         (directory / "trace").mkdir(parents=True, exist_ok=True)

@@ -27,7 +27,7 @@ from shoal.launcher.config import LaunchConfig
 
 if TYPE_CHECKING:
     from shoal.check.comparison import Difference
-    from shoal.check.script_check import CheckReport
+    from shoal.check.report import CheckReport
 
 # An unregistered model has one variable for each tensor.
 _MAX_LINES_PER_CAUSE = 10
@@ -43,7 +43,10 @@ def check(
     steps: Annotated[
         int | None,
         typer.Option(
-            "--steps", min=4, metavar="N", help="Steps to compare. By default, about two epochs."
+            "--steps",
+            min=4,
+            metavar="N",
+            help="Steps to compare. By default, about two epochs, or 30 of a transformers Trainer.",
         ),
     ] = None,
     as_json: Annotated[
@@ -77,19 +80,24 @@ def check(
     Compares samples, learning rates, losses, state and the files that the script leaves. Then resizes it
     as `shoal run` would with the same options. Exits with 1 on a difference or an error, and with 3 if the
     script's randomness prevents the comparison.
+
+    With `--adapt transformers`, it runs the script under torchrun, and under shoal with two kills and a
+    resume. All files must then be equal, apart from times.
     """
-    from shoal.check.script_check import EXIT_CODES, check_script
+    from shoal.check.report import EXIT_CODES
+    from shoal.check.script_check import check_script
 
     overrides = RunOverrides(global_batch=global_batch, scaling=scaling, adapt=adapt)
     overrides = add_batch_policy(overrides, batch_policy)
 
     def announce(scenario: str) -> None:
-        if scenario == "survey":
+        if scenario in ("survey", "torchrun", "undisturbed"):
             echo(
                 f"{train_script} will run several times, for a few steps each. Files that it writes are "
                 "restored after each run. Uploads and other effects during training are not undone.",
                 err=as_json,
             )
+        if scenario == "survey":
             scenario = "a first, short run"
         echo(f"  running: {scenario}", err=as_json)
 
@@ -121,6 +129,8 @@ def _describe(report: CheckReport) -> str:
         lines += _describe_differences(report.verdict, report.differences)
         if all(difference.is_beside_weights for difference in report.differences):
             lines.append(f"Nothing else differs in the {report.steps} steps that were compared.")
+    elif report.verdict == "inconclusive" and "survey" not in report.scenarios:
+        lines.append("INCONCLUSIVE: The runs' files could not be compared.")
     else:
         batch = f" at a global batch of {report.global_batch}" if report.global_batch else ""
         compared = ", ".join(report.compared)
@@ -128,7 +138,8 @@ def _describe(report: CheckReport) -> str:
             others = f"{', '.join(report.compared_at_one_size)} (only between runs of one size)"
             compared = f"{compared}; {others}" if compared else others
         if report.compared_files:
-            compared += f", and {len(report.compared_files)} file(s) that the script left"
+            files = f"{len(report.compared_files)} file(s) that the script left"
+            compared = f"{compared}, and {files}" if compared else files
         lines.append(
             f"{report.verdict.upper()}: {report.steps} steps in {report.epochs} epoch(s){batch} agree "
             f"in every run. Compared: {compared or 'only that training continues'}."

@@ -51,11 +51,13 @@ class Array:
     Attributes:
         dtype: the stored one, which NumPy may not have.
         values: its elements, or fewer sums of them if it is folded.
+        checksum: of a folded array's elements, because a sum can lose a change in a last bit.
     """
 
     dtype: str
     shape: tuple[int, ...]
     values: np.ndarray
+    checksum: int = 0
 
     def __repr__(self) -> str:
         contents = list(self.shape) if self.shape else f"({self.values!s})"
@@ -92,6 +94,13 @@ class Difference:
     @property
     def place(self) -> str:
         return self.source + "".join(f"[{key!r}]" for key in self.keys)
+
+    @property
+    def is_in_tensor(self) -> bool:
+        """Whether the elements of a floating-point array differ, as those of weights or moments."""
+        if not have_same_layout(self.reference, self.actual):
+            return False
+        return bool(self.reference.shape) and self.reference.values.dtype.kind in "fc"
 
     def __str__(self) -> str:
         return f"{self.place}: {self.kind.value}: {self.format_values()}"
@@ -322,7 +331,8 @@ def _is_similar_name(first: Any, second: Any) -> bool:
 
 def _are_equal(reference: Any, actual: Any) -> bool:
     if have_same_layout(reference, actual):
-        return not _mark_unequal(reference.values, actual.values).any()
+        is_unequal = _mark_unequal(reference.values, actual.values).any()
+        return not is_unequal and reference.checksum == actual.checksum
     if isinstance(reference, float) and isinstance(actual, float) and math.isnan(reference):
         return math.isnan(actual)
     return isinstance(reference, bool) == isinstance(actual, bool) and bool(reference == actual)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import zlib
 from collections import deque
 from collections.abc import Mapping
 from typing import Any
@@ -96,13 +97,15 @@ class _Converter:
         # by about as much as the elements do, so the same tolerance applies.
         signs = np.random.default_rng(0)
         sums = np.zeros(width)
+        checksum = 0
         for chunk in chunks:
+            checksum = zlib.crc32(chunk.tobytes(), checksum)
             padded = np.pad(
                 np.nan_to_num(chunk, nan=1, posinf=2, neginf=3), (0, -len(chunk) % width)
             )
             rows = padded.reshape(-1, width)
             sums = sums + signs.choice(np.array([-1, 1], np.float32), len(rows)) @ rows
-        return Array(dtype, shape, sums / math.sqrt(math.ceil(len(flat) / width)))
+        return Array(dtype, shape, sums / math.sqrt(math.ceil(len(flat) / width)), checksum)
 
 
 def _to_numpy(array: torch.Tensor | np.ndarray) -> np.ndarray:
