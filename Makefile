@@ -71,7 +71,7 @@ $(VENV)/tool-%/.installed: tests/tools/requirements-%.txt pyproject.toml | $(STA
 
 # TOOLS selects tools by name, as `pytest -k` does. The tests need unshare and nsenter.
 TOOL_VENVS := $(patsubst tests/tools/requirements-%.txt,$(VENV)/tool-%/.installed,$(wildcard tests/tools/requirements-*.txt))
-test-tools: install $(VENV)/trl/site-packages $(TOOL_VENVS)
+test-tools: install $(VENV)/trl/site-packages $(VENV)/sentence-transformers/site-packages $(TOOL_VENVS)
 	$(BIN)/python -m pytest --suite tools tests/tools tests/spot -k "$(TOOLS)"
 
 test-install: install

@@ -1,8 +1,9 @@
 """Decide which of the differences between two runs of a script are faults."""
 
+from shoal.check.files.tolerances import is_random_state_file
 from tests.frameworks.table import Mode
 from tests.whole_result.accepted import PARTIAL_MEANS
-from tests.whole_result.comparison import compare_runs
+from tests.whole_result.comparison import compare_exactly, compare_runs
 
 NO_RESULTS = ("train.py", "output.txt", "control", "runs")
 WEIGHTS = (".safetensors", ".pt", ".ckpt", ".metadata")
@@ -12,18 +13,24 @@ RESULT_KEYS = ("state_dict", "module", "global_step", "best_model_checkpoint")
 
 def is_in_result(difference):
     """Whether it is in the tree, the weights, the last or best checkpoint, or the logged steps."""
+    if is_random_state_file(difference):  # There is one for each rank.
+        return False
     keys = difference.keys
     if not keys or difference.source.endswith(RESULT_FILES):
         return True
     return keys[0] in RESULT_KEYS or (keys[0] == "log_history" and len(keys) == 2)
 
 
-def assert_same_files(job, reference):
+def assert_same_files(job, reference, *, is_resized=False):
     # An unedited script starts a new log whenever it restarts.
     ignore = [*NO_RESULTS, "logs"] if job.mode is Mode.UNEDITED else NO_RESULTS
-    comparison = compare_runs(reference, job.directory, accept=[PARTIAL_MEANS], ignore=ignore)
+    if job.restarts_trainer and not is_resized:
+        comparison = compare_exactly(reference, job.directory, ignore=ignore)
+    else:
+        comparison = compare_runs(reference, job.directory, accept=[PARTIAL_MEANS], ignore=ignore)
     faults = list(comparison.differences)
-    if job.mode is not Mode.ADAPTED and not job.framework.is_plain_loop:
+    is_whole = job.mode is Mode.ADAPTED and not (job.restarts_trainer and is_resized)
+    if not (is_whole or job.framework.is_plain_loop):
         # The framework then has another accumulation than the reference, and saves settings and counters.
         faults = list(filter(is_in_result, faults))
     assert not faults, "\n".join(map(str, faults))

@@ -56,6 +56,10 @@ class Job:
     def output(self):
         return self._log.read_text()
 
+    @property
+    def restarts_trainer(self):
+        return (self.mode, self.framework.adapt) == (Mode.ADAPTED, "transformers")
+
     def start(self, *options, workers=2):
         """Run the manual's command with further options."""
         words = shlex.split(self.framework.format_command(self.mode, workers).replace("\\\n", ""))

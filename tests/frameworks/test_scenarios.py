@@ -77,16 +77,17 @@ def start_and_hold(job, step, *options, workers=2):
 
 
 def kill_rank_zero(job):
+    has_survivor = job.mode in REPLICATED and not job.restarts_trainer
     with start_and_hold(job, MID_EPOCH):
         pids = job.list_pids(MID_EPOCH)
         os.kill(pids[0], signal.SIGKILL)
-        if job.mode in REPLICATED:  # The survivor could finish before the replacement has started.
+        if has_survivor:  # The survivor could finish before the replacement has started.
             (job.control / "slow").touch()
-    if job.mode in REPLICATED:
+    if has_survivor:
         job.wait_until(lambda: "makes 2 workers" in job.output, "the replacement's join")
         (job.control / "slow").unlink()
     job.wait()
-    if job.mode in REPLICATED:
+    if has_survivor:
         assert pids[1] in job.list_pids(LAST_STEP), "The survivor has restarted."
     if job.mode is Mode.UNEDITED:
         assert "with 1 restart" in (job.run_dir / "report.html").read_text()
@@ -156,7 +157,7 @@ def shrink(job):
 
 def grow(job):
     if job.mode is Mode.ADAPTED:  # The starting size decides the global batch.
-        return resize(job, 2, 3)
+        return resize(job, 2, 4 if job.restarts_trainer else 3)
     # A run that keeps its size needs the reference's, because its checkpoints have a file per rank.
     resize(job, *((1, 2) if job.mode is not Mode.SHARDED and job.framework.can_resize else (2, 4)))
 
@@ -191,7 +192,7 @@ def test_cell(tmp_path_factory, server, run_undisturbed, framework, mode, event)
     finally:
         job.kill()
         print(job.output)
-    assert_same_files(job, reference)
+    assert_same_files(job, reference, is_resized=event in (Event.SHRINK, Event.GROW))
     # Training again from the start would give the same files.
     if mode is Mode.UNEDITED:
         assert job.count_kept_steps() >= AFTER_SAVE

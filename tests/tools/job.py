@@ -1,14 +1,14 @@
 """A tool's launches in a directory of its own, and the means to disturb them."""
 
+import json
 import os
 import shlex
 import subprocess
 import sys
-import time
 from pathlib import Path
 
-from shoal.launcher.rundir import read_events
 from tests.launcher.supervised import until
+from tests.tools.table import ADDITIONS
 from tests.tools.workspace import create_workspace
 from tests.whole_result.launch import ISOLATE, PRIVATE
 
@@ -17,9 +17,9 @@ MOST_STEPS = 50
 
 
 class Job:
-    """Under shoal, all workers wait before :attr:`step`, until :meth:`advance` lets them take it."""
+    """Under shoal, all workers wait before :attr:`step`, until :meth:`advance_to` lets them take it."""
 
-    def __init__(self, directory, tool, *options, environment=os.environ):
+    def __init__(self, directory, tool, *options, environment=os.environ, dropout=0.1):
         self.directory = directory
         self.run_dir = directory / "run"
         self.control = directory / "control"
@@ -27,11 +27,11 @@ class Job:
         self.process = None
         self.step = 0
         self._log = directory / "output.txt"
-        create_workspace(directory)
+        create_workspace(directory, dropout)
         paths = [Path(__file__).with_name("startup")]
-        if tool.environment == "trl":
+        if tool.environment in ADDITIONS:
             self._python = Path(sys.executable)
-            paths.append(Path(sys.prefix, "trl", "site-packages"))
+            paths.append(Path(sys.prefix, tool.environment, "site-packages"))
         else:
             self._python = Path(sys.prefix, f"tool-{tool.environment}", "bin", "python")
         assert self._python.exists() and paths[-1].exists(), "`make test-tools` installs this tool."
@@ -83,39 +83,24 @@ class Job:
             path.unlink()
 
     def list_pids(self):
-        """Return, by rank, the workers that last began the current step."""
+        """Return, by rank, the workers that have begun the current step."""
         paths = sorted(self.control.glob(f"step-{self.step}-rank-*"))
         return [int(text) for path in paths if (text := path.read_text())]
 
-    def advance(self, steps=1):
-        for _ in range(steps):
-            (self.control / f"hold-{self.step}").unlink()
-            self.step += 1
-            self.wait_until(self.list_pids, f"step {self.step}")
+    def advance_to(self, step, workers=2):
+        """Let the run go on until that many workers wait before this step."""
+        for earlier in range(step):
+            (self.control / f"hold-{earlier}").unlink(missing_ok=True)
+        self.step = step
+        self.wait_until(lambda: len(self.list_pids()) == workers, f"step {step} on {workers}")
 
-    def advance_to_size(self, workers, *, ready):
-        """Take steps until one has that many workers, after ``ready`` in all have ended their set-up."""
-        self.advance()
-        self.wait_until(lambda: len(list(self.control.glob("ready-*"))) >= ready, "a set-up's end")
-        while True:
-            time.sleep(1)  # Each step is a chance to join or leave, and the run has only a few.
-            self.advance()
-            if self.count_workers() == workers:
-                self.wait_until(lambda: len(self.list_pids()) == workers, "all workers' step")
-                return
+    def forget_pids(self):
+        for path in self.control.glob("step-*"):
+            path.unlink()
 
-    def stop_between_steps(self):
-        """After a signal, let the workers take the steps that they need to leave."""
-        while self.process.poll() is None:
-            (self.control / f"hold-{self.step}").unlink()
-            self.step += 1
-            until(lambda: self.process.poll() is not None or self.list_pids(), "a step", SECONDS)
-            time.sleep(1)
-        self.wait(exit_code=75)
-
-    def count_workers(self):
-        events = read_events(self.run_dir)
-        return [event["workers_after"] for event in events if "workers_after" in event][-1]
+    def list_trained(self):
+        """Return the step, digest, rate and world size of each batch that has reached the weights."""
+        return list(map(json.loads, (self.control / "trained.jsonl").read_text().splitlines()))
 
     def resize(self, workers):
         enter = [

@@ -22,7 +22,7 @@ EPOCHS = 24
 
 @pytest.mark.parametrize("form", SETTINGS)
 def test_trl_sft_trains_through_a_kill_of_the_leader(form, hosts, tmp_path):  # noqa: F811
-    job = Job(tmp_path / "job", TOOLS[0], "--num_train_epochs", str(EPOCHS))
+    job = Job(tmp_path / "job", TOOLS[0], "--num_train_epochs", str(EPOCHS), dropout=0.0)
     workers_each = 2 if form == "multi_leader" else 1
     options = ["--adapt", "transformers", "--sync", f"leader:sync_every=3{SETTINGS[form]}"]
     (job.control / "slow").touch()

@@ -1,99 +1,104 @@
-"""Each tool must end with torchrun's weights and files, through kills, resizes and a resume."""
+"""Each tool leaves torchrun's files through kills and a resume, and keeps its steps through resizes."""
 
-import contextlib
 import os
 import re
 import signal
 
 import pytest
 
-from shoal.check.files.differences import Kind
-from shoal.check.files.readers import EVENT_FILE
 from tests.tools.job import Job
 from tests.tools.table import TOOLS
-from tests.whole_result.accepted import EVALUATION_FIGURES, PARTIAL_MEANS
-from tests.whole_result.comparison import compare_runs
+from tests.whole_result.comparison import compare_exactly
 
 pytestmark = [pytest.mark.tools, pytest.mark.timeout(3000)]
 
 WARNING = re.compile(r"shoal (warning|error)|src/shoal/\S+\.py:\d+: ")
-# ms-swift draws its images from only one primary's TensorBoard file.
-NO_RESULTS = ("control", "run", "cache", "output.txt", "out/*/images")
-# Of the other tools, the tests compare the tree, the weights and the training log.
-WHOLE_RESULT = ("trl_sft",)
-# LLaMA-Factory draws its log's losses. Their rounding changes pixels, so the log is compared instead.
-PLOTS = ("out/training_loss.png", "out/training_eval_loss.png")
+NO_RESULTS = ("control", "run", "cache", "output.txt")
+# An epoch has 10 steps. The tools evaluate and save after every eighth, or after each epoch.
+KILLS = ((5, 0), (16, 1))
+STOP_STEP = 23
+GRPO_DURATION = "step_time"
 
 
-def is_in_training_result(difference):
-    source, keys = difference.source, difference.keys
-    if not source.startswith("out/") or EVENT_FILE in source:
-        return False
-    if source in PLOTS:
-        return difference.kind is not Kind.CHANGED
-    if source.endswith("trainer_state.json") and keys[:1] == ("log_history",):
-        is_row = len(keys) == 2 and "loss" in (difference.reference or difference.actual)
-        return is_row or keys[-1] in ("loss", "grad_norm")
-    return not keys or source.endswith(".safetensors")
+def list_warnings(job):
+    return [line for line in job.output.splitlines() if WARNING.search(line)]
 
 
-def disturb(job, most_workers):
+def list_steps(job):
+    return sorted((row["step"], row["rate"], row["batch"]) for row in job.list_trained())
+
+
+def kill_and_resume(job):
+    job.hold_all_steps()
+    job.start("--adapt", "transformers", "--workers", "2:2")
+    for step, rank in KILLS:
+        job.advance_to(step)
+        victim = job.list_pids()[rank]
+        job.forget_pids()
+        os.kill(victim, signal.SIGKILL)
+        job.advance_to(step)
+    job.advance_to(STOP_STEP)
+    job.process.send_signal(signal.SIGTERM)
+    job.wait(exit_code=75)
+    job.release_all_steps()
+    job.start("--resume", "--workers", "2:2")
+    job.wait()
+
+
+def shrink_and_grow(job, most_workers=4):
+    """Each size trains through an epoch's end, whose step is incomplete."""
     job.hold_all_steps()
     job.start("--adapt", "transformers", "--workers", "2")
-    job.wait_until(lambda: len(job.list_pids()) == 2, "the first step")
-    job.advance(3)
-    for rank, ready in (0, 3), (1, 4):
-        job.wait_until(lambda: len(job.list_pids()) == 2, "both workers' step")
-        os.kill(job.list_pids()[rank], signal.SIGKILL)
-        job.advance_to_size(2, ready=ready)
-    job.resize(1)
-    job.advance_to_size(1, ready=4)
-    job.resize(most_workers)
-    job.advance_to_size(most_workers, ready=3 + most_workers)
-    job.advance(2)
-    job.process.send_signal(signal.SIGTERM)
-    job.wait_until(lambda: "Stopping after SIGTERM" in job.output, "the stop")
-    job.stop_between_steps()
-    stopped_at = job.step
-
+    before = 2
+    for step, workers in (5, 1), (15, most_workers):
+        job.advance_to(step, before)
+        job.forget_pids()
+        job.resize(workers)
+        job.advance_to(step, workers)
+        before = workers
     job.release_all_steps()
-    for path in job.control.glob("step-*"):
-        path.unlink()
-    job.start("--resume", "--workers", "1")
     job.wait()
-    trained = [int(path.name.split("-")[1]) for path in job.control.glob("step-*")]
-    assert min(trained) >= stopped_at, "The resume has repeated steps."
 
 
-def compare_with_torchrun(job, reference, most_workers=3, *, is_whole=False):
-    with contextlib.ExitStack() as stack:
-        stack.callback(reference.kill)
-        stack.callback(job.kill)
-        reference.run_torchrun()
-        disturb(job, most_workers)
-    accept = [EVALUATION_FIGURES, PARTIAL_MEANS]
-    comparison = compare_runs(reference.directory, job.directory, accept=accept, ignore=NO_RESULTS)
-    faults = comparison.differences
-    assert [str(each) for each in faults if is_whole or is_in_training_result(each)] == []
+def assert_same_files(job, reference):
+    comparison = compare_exactly(reference.directory, job.directory, ignore=NO_RESULTS)
+    faults = [each for each in comparison.differences if GRPO_DURATION not in each.keys]
+    assert not faults, comparison.format_report()
     outputs = [name for name in comparison.compared if name.startswith("out/")]
     assert sum(name.endswith(".safetensors") for name in outputs) >= 2
-    assert [line for line in job.output.splitlines() if WARNING.search(line)] == []
+    assert list_steps(job) == list_steps(reference), "A step was lost or repeated."
+    assert list_warnings(job) == []
 
 
-@pytest.mark.parametrize("tool", TOOLS, ids=lambda tool: tool.name)
-def test_a_disturbed_run_ends_like_torchrun(tmp_path, tool):
-    jobs = Job(tmp_path / "shoal", tool), Job(tmp_path / "torchrun", tool)
-    compare_with_torchrun(*jobs, is_whole=tool.name in WHOLE_RESULT)
+@pytest.fixture(scope="module", params=TOOLS, ids=lambda tool: tool.name)
+def tool(request):
+    return request.param
 
 
-def test_axolotl_is_refused_where_its_own_epoch_acts(tmp_path):
-    (axolotl,) = (tool for tool in TOOLS if tool.name == "axolotl")
-    job = Job(tmp_path / "shoal", axolotl)
-    with (job.directory / "axolotl.yaml").open("a") as config:
-        config.write("balance_labels: true\n")
+@pytest.fixture(scope="module")
+def reference(tool, tmp_path_factory):
+    job = Job(tmp_path_factory.mktemp(tool.name) / "torchrun", tool)
     try:
-        job.start("--workers", "2", "--adapt", "transformers")
-        job.wait(exit_code=2)
+        job.run_torchrun()
     finally:
         job.kill()
-    assert "shoal does not support balance_labels" in job.output
+    return job
+
+
+@pytest.fixture
+def job(tool, tmp_path):
+    job = Job(tmp_path / "shoal", tool)
+    yield job
+    job.kill()
+
+
+def test_two_kills_and_a_resume_leave_torchruns_files(job, reference):
+    kill_and_resume(job)
+    assert_same_files(job, reference)
+
+
+def test_a_shrink_and_a_growth_keep_each_steps_samples_and_rate(tool, job, reference):
+    shrink_and_grow(job)
+    assert list_steps(job) == list_steps(reference)
+    assert {row["size"] for row in job.list_trained()} == {1, 2, 4}
+    assert list_warnings(job) == []

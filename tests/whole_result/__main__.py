@@ -4,7 +4,8 @@
     python -m tests.whole_result --disturb all --adapt ... -- train.py ARGUMENTS
     python -m tests.whole_result --compare REFERENCE OTHER
 
-With --disturb, the reference is an undisturbed run under shoal instead of torchrun's.
+A transformers Trainer may differ from torchrun only in times. With --disturb, the reference of a
+Lightning run is an undisturbed run under shoal instead.
 The exit code is 1 if a difference is not accepted, and 2 if a run fails.
 """
 
@@ -19,7 +20,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.whole_result.accepted import ENTRIES
-from tests.whole_result.comparison import compare_runs
+from tests.whole_result.comparison import compare_exactly, compare_runs
 from tests.whole_result.disturbances import KINDS, DisturbedRun, list_positions, parse_disturbances
 from tests.whole_result.launch import LaunchError, Program
 from tests.whole_result.records import HOOKS, VALUES
@@ -49,7 +50,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--timeout-seconds", type=float, default=900, help="for each run")
     add("--network", action="store_true", help="do not confine the runs to loopback")
     add("--compare", nargs=2, type=Path, metavar=("REFERENCE", "OTHER"), help="run nothing")
-    add("--accept", action="append", default=[], choices=CONDITIONAL, help="a conditional entry")
+    add("--accept", action="append", default=[], choices=CONDITIONAL, help="an entry for Lightning")
     add("--ignore", action="append", default=[], metavar="PATTERN", help="paths that are no result")
     add("--no-hooks", action="store_true", help="leave out the hooks, as after a failure or resize")
     add("--all", action="store_true", help="print every difference, also the accepted ones")
@@ -63,11 +64,15 @@ def launch_both(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
         parser.error(f"--inputs {options.inputs} is not a directory.")
     if options.output.resolve().is_relative_to(options.inputs.resolve()):
         parser.error(f"--output {options.output} is inside --inputs. Choose another place.")
+    is_exact = options.adapt == "transformers"
     try:
-        disturbances = parse_disturbances(options.disturb) if options.disturb else []
+        disturbances = (
+            parse_disturbances(options.disturb, keeps_size=is_exact) if options.disturb else []
+        )
     except ValueError as error:
         parser.error(str(error))
-    names = ("undisturbed", "disturbed") if disturbances else ("torchrun", "shoal")
+    has_own_reference = bool(disturbances) and not is_exact
+    names = ("undisturbed", "disturbed") if has_own_reference else ("torchrun", "shoal")
     reference, actual = (options.output / name for name in names)
     if reference.exists() or actual.exists():
         parser.error(f"--output {options.output} already has a run. Remove it, or choose another.")
@@ -85,14 +90,13 @@ def launch_both(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
     command = program.build_shoal_command(
         options.adapt, shoal_options, is_elastic=bool(disturbances)
     )
+    program.run(command if has_own_reference else program.build_torchrun_command(), reference)
     if disturbances:
-        program.run(command, reference)
         announce = functools.partial(print, flush=True)
         DisturbedRun(program, command, actual, list_positions(reference), announce).run(
             disturbances
         )
     else:
-        program.run(program.build_torchrun_command(), reference)
         program.run(command, actual)
     return [reference, actual]
 
@@ -108,12 +112,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for directory in directories:
         if not directory.is_dir():
             parser.error(f"{directory} is not a directory.")
-    comparison = compare_runs(
-        *directories,
-        accept=[CONDITIONAL[name] for name in options.accept],
-        ignore=options.ignore,
-        parts=[VALUES] if options.no_hooks or options.disturb else [HOOKS, VALUES],
-    )
+    parts = [VALUES] if options.no_hooks or options.disturb else [HOOKS, VALUES]
+    if options.adapt == "transformers":
+        comparison = compare_exactly(*directories, ignore=options.ignore, parts=parts)
+    else:
+        accept = [CONDITIONAL[name] for name in options.accept]
+        comparison = compare_runs(*directories, accept=accept, ignore=options.ignore, parts=parts)
     print(comparison.format_report(is_complete=options.all))
     if not options.compare:
         report = options.output / "report.txt"

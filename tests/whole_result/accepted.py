@@ -1,5 +1,6 @@
-"""The differences from torchrun that are no fault. The manual lists exactly these.
+"""The differences from torchrun that are no fault in a Lightning run. The manual lists exactly these.
 
+A restarted ``Trainer`` may differ only in times.
 An entry covers as little as it can. A conditional one would hide faults in other scripts, so it applies
 only if the caller states that its condition holds.
 """
@@ -15,32 +16,24 @@ from shoal.check.files.tolerances import (
     differ_in_figures,
     get_last_name,
     has_key,
-    is_model_card,
     is_partial_mean,
-    is_random_state_file,
     is_rounding,
     is_time,
 )
 
 _EVALUATED = re.compile(
     r"(?i)(^|[-_/])(val|valid|validation|eval|predict)($|[-_/ ])"
-    r"|^(best_metric|best_model_score|best_score|current_score|kth_value|best_k_models)$"
+    r"|^(best_model_score|best_score|current_score|kth_value|best_k_models)$"
 )
 _TRAINED = re.compile(r"(^|[-_/])(train|training)($|[-_/])|_epoch$")
 _EVALUATION_BATCH_HOOK = re.compile(
-    r".*\.(validation_step|on_validation_batch_(start|end)|on_prediction_step"
+    r".*\.(validation_step|on_validation_batch_(start|end)"
     r"|on_(before|after)_batch_transfer|transfer_batch_to_device)"
 )
 _TRAINING_BATCH_HOOK = re.compile(
-    r".*\.(training_step|on_train_batch_start|backward|on_(before|after)_backward|on_substep_end"
+    r".*\.(training_step|on_train_batch_start|backward|on_(before|after)_backward"
     r"|on_(before|after)_batch_transfer|transfer_batch_to_device)"
 )
-_DDP_RECORDS = {
-    ("distributed_state", "backend"),
-    ("distributed_state", "device"),
-    ("_setup_devices",),
-    ("module", "attributes", "_is_accelerate_prepared"),
-}
 _RANK = re.compile(r"rank (\d+) of \d+")
 # Where a pickled Lightning Trainer says how its processes were started.
 _LAUNCH_RECORDS = {
@@ -55,7 +48,6 @@ _CHECKPOINT_PATHS = {
     "best_model_path",
     "_last_checkpoint_saved",
 }
-_LOG_DIRECTORY = ("TensorBoardCallback", "logging_dir")
 
 
 @dataclass(frozen=True)
@@ -78,11 +70,6 @@ class Entry:
     @property
     def is_conditional(self) -> bool:
         return bool(self.option)
-
-
-def _is_train_loss(difference: Difference) -> bool:
-    name = get_last_name(difference).removeprefix("train/")
-    return differ_in_figures(difference) and name in ("train_loss", "training_loss")
 
 
 def _is_training_metric(difference: Difference) -> bool:
@@ -108,9 +95,8 @@ def _is_mean_of_training(difference: Difference) -> bool:
 def _is_ddp_record(difference: Difference) -> bool:
     if "_accelerator_connector" in difference.keys and _LAUNCH_RECORDS & set(difference.keys):
         return True
-    if difference.kind is Kind.MISSING and difference.keys[-1:] == ("forward",):
-        return True  # Lightning's wrapper leaves the module's own method as an attribute.
-    return any(difference.keys[-len(keys) :] == keys for keys in _DDP_RECORDS)
+    # Lightning's wrapper leaves the module's own method as an attribute.
+    return difference.kind is Kind.MISSING and difference.keys[-1:] == ("forward",)
 
 
 def _is_primarys_path(difference: Difference) -> bool:
@@ -119,10 +105,8 @@ def _is_primarys_path(difference: Difference) -> bool:
         or difference.source == "values of rank 0"
     ):
         return False
-    if "ModelCheckpoint" in difference.keys:  # Rank 0's own are compared, and so are the files.
-        return bool(_CHECKPOINT_PATHS & set(difference.keys))
-    is_unset = difference.kind is Kind.CHANGED and difference.reference is None
-    return is_unset and difference.keys[-2:] == _LOG_DIRECTORY
+    # Rank 0's own are compared, and so are the files.
+    return "ModelCheckpoint" in difference.keys and bool(_CHECKPOINT_PATHS & set(difference.keys))
 
 
 def _is_further_save_hook(difference: Difference) -> bool:
@@ -164,9 +148,7 @@ def _is_evaluation_share(difference: Difference) -> bool:
     if is_outside_fit and get_last_name(difference) == "torch.distributed":
         # It is a Trainer for one device. Any other would differ in its own rank too.
         return difference.actual == "rank 0 of 1"
-    is_lightning = row.get("call") == "fit" and row.get("stage") in ("sanity_check", "validate")
-    is_trainer = row.get("hook") == "callbacks.on_prediction_step"
-    if not (is_lightning or is_trainer):
+    if row.get("call") != "fit" or row.get("stage") not in ("sanity_check", "validate"):
         return False
     if difference.kind is not Kind.CHANGED:
         return _counts_hook(difference, _EVALUATION_BATCH_HOOK)
@@ -181,8 +163,6 @@ def _is_evaluation_figure(difference: Difference) -> bool:
         return difference.kind in (Kind.CHANGED, Kind.EXTRA)
     if "lr_schedulers" in difference.keys and difference.keys[-1] == "best":
         return differ_in_figures(difference)
-    if is_model_card(difference):
-        return differ_in_figures(difference)
     is_checkpoint = isinstance(difference.reference, str) and difference.reference.endswith(".ckpt")
     return differ_in_figures(difference) and (is_checkpoint or has_key(difference, _EVALUATED))
 
@@ -196,19 +176,9 @@ def _is_of_another_size(difference: Difference) -> bool:
 
 TIMES = Entry("Times", "Each run has its own durations, dates and dated names.", is_time)
 ROUNDING = Entry("Rounding", "Gradients are added in another order.", is_rounding)
-TRAIN_LOSS = Entry(
-    "`Trainer`'s `train_loss`",
-    "It covers all workers. torchrun's has only one rank's losses after the last log.",
-    _is_train_loss,
-)
-RANDOM_STATE_FILES = Entry(
-    "Files of random states",
-    "shoal seeds each batch, so a checkpoint has only rank 0's file, with other states.",
-    is_random_state_file,
-)
 DDP_RECORDS = Entry(
     "DDP's wrapper",
-    "No framework opens the process group or wraps the model.",
+    "Lightning neither opens the process group nor wraps the model.",
     _is_ddp_record,
 )
 PRIMARYS_PATHS = Entry(
@@ -275,7 +245,7 @@ PARTIAL_MEANS = Entry(
 )
 # The first entry that covers a difference takes it.
 ENTRIES = (
-    *(TIMES, ROUNDING, TRAIN_LOSS, RANDOM_STATE_FILES, DDP_RECORDS, PRIMARYS_PATHS, SAVE_HOOKS),
+    *(TIMES, ROUNDING, DDP_RECORDS, PRIMARYS_PATHS, SAVE_HOOKS),
     *(
         LOADER_HOOKS,
         EVALUATION_SHARES,

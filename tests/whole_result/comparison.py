@@ -11,7 +11,7 @@ from pathlib import Path
 from shoal.check.files.differences import Difference, Row
 from shoal.check.files.directories import DirectoryComparer, list_files, read_directory
 from shoal.check.files.readers import EVENT_FILE, FileReader
-from tests.whole_result.accepted import ENTRIES, Entry
+from tests.whole_result.accepted import ENTRIES, TIMES, Entry
 from tests.whole_result.records import HOOKS, OWN_DIRECTORY, VALUES, RecordComparer
 
 READER = FileReader(most_elements=2**20)
@@ -63,6 +63,28 @@ def compare_runs(
         ignore: Patterns of ``fnmatch`` for relative paths that are no result, such as a cache.
         parts: What to compare of the recorder's rows, if the runs were recorded.
     """
+    entries = [entry for entry in ENTRIES if not entry.is_conditional or entry in accept]
+    return _compare(reference, actual, entries, ignore, parts)
+
+
+def compare_exactly(
+    reference: Path,
+    actual: Path,
+    *,
+    ignore: Collection[str] = (),
+    parts: Collection[str] = (HOOKS, VALUES),
+) -> Comparison:
+    """Like :func:`compare_runs`, but accept only times, as a restarted ``Trainer`` must at a fixed size."""
+    return _compare(reference, actual, [TIMES], ignore, parts)
+
+
+def _compare(
+    reference: Path,
+    actual: Path,
+    entries: Sequence[Entry],
+    ignore: Collection[str],
+    parts: Collection[str],
+) -> Comparison:
     roots = reference.resolve(), actual.resolve()
     trees = (
         read_directory(list_files(root, [OWN_DIRECTORY, *ignore]), root, READER) for root in roots
@@ -71,7 +93,6 @@ def compare_runs(
         DirectoryComparer(*trees, (str(roots[0]), str(roots[1]))),
         RecordComparer(reference, actual, parts),
     )
-    entries = [entry for entry in ENTRIES if not entry.is_conditional or entry in accept]
     differences: list[Difference] = []
     accepted: dict[Entry, list[Difference]] = {}
     for comparer in comparers:

@@ -29,10 +29,11 @@ class Disturbance:
     step: int | None = None
 
 
-def parse_disturbances(text: str) -> list[Disturbance]:
-    """Parse ``all``, or a list such as ``kill-first@8,stop``."""
+def parse_disturbances(text: str, *, keeps_size: bool = False) -> list[Disturbance]:
+    """Parse ``all``, or a list such as ``kill-first@8,stop``. With ``keeps_size``, ``all`` has no resize."""
+    kinds = [kind for kind in KINDS if not (keeps_size and kind in ("shrink", "grow"))]
     disturbances = []
-    for item in KINDS if text == "all" else text.split(","):
+    for item in kinds if text == "all" else text.split(","):
         kind, _, step = item.partition("@")
         if kind not in KINDS or (step and not step.isdigit()):
             raise ValueError(
@@ -113,6 +114,9 @@ class DisturbedRun:
         else:
             self._size += 1 if kind == "grow" else -1
             self._running.call_shoal("resize", str(self._run_dir.resolve()), str(self._size))
+        if self._command[self._command.index("--adapt") + 1] == "transformers":
+            self._await_restart(set(before))
+            return
         if kind != "shrink":
             self._allow(self._step + 1)  # The others notice a failure only in their step.
             self._wait_until(lambda: self._list_started() - started, "a new worker's training call")
@@ -126,6 +130,12 @@ class DisturbedRun:
             raise self._running.explain(f"has not reached {self._size} workers after {kind}")
         self._advance_to(self._step)
         self._forget(set(before) - set(self._list_pids()))
+
+    def _await_restart(self, before: set[int]) -> None:
+        """All ranks of a ``Trainer`` exit, and new ones begin the same step."""
+        self._wait_until(lambda: all(map(self._has_exited, before)), "the ranks' exit")
+        self._advance_to(self._step)
+        self._forget(before)
 
     def _stop_and_resume(self) -> None:
         launch = self._running

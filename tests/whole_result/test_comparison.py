@@ -18,7 +18,7 @@ from torch.utils.tensorboard import SummaryWriter
 from shoal.errors import UsageError
 from tests.whole_result import accepted, recorder
 from tests.whole_result.__main__ import main
-from tests.whole_result.comparison import compare_runs
+from tests.whole_result.comparison import compare_exactly, compare_runs
 from tests.whole_result.records import add_recorder
 
 
@@ -323,8 +323,8 @@ def record_hooks(reference, actual):
     return lambda runs: runs.record("hooks", reference, actual, rank=1)
 
 
-def record_log_directory(runs):
-    rows = ([{"TensorBoardCallback": {"logging_dir": each}}] for each in (None, "runs"))
+def record_best_path(runs):
+    rows = ([{"ModelCheckpoint": {"best_model_path": each}}] for each in ("", "best.ckpt"))
     runs.record("values", *rows, rank=1)
 
 
@@ -332,10 +332,8 @@ OTHER_LOSS = write_values({"loss": 0.5}, {"loss": 0.7})
 EXAMPLES = {
     accepted.TIMES: write_values({"train_runtime": 1.0}, {"train_runtime": 9.0}),
     accepted.ROUNDING: write_values({"grad_norm": 30.0}, {"grad_norm": 30.001}),
-    accepted.TRAIN_LOSS: write_values({"train_loss": 0.5}, {"train_loss": 0.7}),
-    accepted.RANDOM_STATE_FILES: lambda runs: runs.write("rng_state_1.pth", {}, None, torch.save),
-    accepted.DDP_RECORDS: write_values({"_setup_devices": "cpu:0"}, {"_setup_devices": "cpu"}),
-    accepted.PRIMARYS_PATHS: record_log_directory,
+    accepted.DDP_RECORDS: write_values({"forward": "<method>"}, {}),
+    accepted.PRIMARYS_PATHS: record_best_path,
     accepted.SAVE_HOOKS: record_hooks([END], [SAVE, END]),
     accepted.EVALUATION_SHARES: record_hooks(
         [VALIDATION],
@@ -361,6 +359,12 @@ def test_the_comparison_names_the_entry_that_it_used(runs, entry):
     assert f"Accepted as {entry.name} (" in comparison.format_report()
 
 
+@pytest.mark.parametrize("entry", accepted.ENTRIES, ids=lambda entry: entry.name)
+def test_an_exact_comparison_accepts_only_times(runs, entry):
+    EXAMPLES[entry](runs)
+    assert bool(compare_exactly(*runs.directories).differences) == (entry is not accepted.TIMES)
+
+
 def test_the_command_compares_two_directories(runs, capsys):
     runs.write("a.json", {"eval_loss": 0.5}, {"eval_loss": 0.7}, save_json)
     runs.write("cache/a.txt", "a", "b")
@@ -372,6 +376,8 @@ def test_the_command_compares_two_directories(runs, capsys):
         "  a.json['eval_loss']: different: 0.5 in the reference, 0.7 here (see --accept evaluation)",
     ]
     assert main([*arguments, "--accept", "evaluation"]) == 0
+    runs.write("a.json", {"loss": 0.5}, {"loss": 0.5000001}, save_json)
+    assert (main(arguments), main([*arguments, "--adapt", "transformers"])) == (0, 1)
     shutil.rmtree(runs.directories[1])
     with pytest.raises(SystemExit):
         main(arguments)

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.whole_result import accepted
-from tests.whole_result.comparison import compare_runs
+from tests.whole_result.__main__ import main
+from tests.whole_result.comparison import compare_exactly, compare_runs
 from tests.whole_result.launch import Program, build_environment
 from tests.whole_result.preloaded import INPUTS, SCRIPTS
 from tests.whole_result.records import HOOKS, VALUES, add_recorder, read_records
@@ -52,9 +53,19 @@ def test_the_recorder_has_each_ranks_steps_and_calls(framework, runs):
             assert values[0]["module"]["weights"]["layers.0.weight"].values.shape == (16, 8)
 
 
-def test_the_whole_result_is_torchruns(runs):
-    comparison = compare_runs(*runs)
+def test_the_whole_result_is_torchruns(framework, runs):
+    compare = compare_exactly if framework == "transformers" else compare_runs
+    comparison = compare(*runs)
     assert not comparison.differences, comparison.format_report()
+
+
+@pytest.mark.release_check
+def test_a_disturbed_trainer_has_torchruns_whole_result(tmp_path, capsys):
+    places = ["--inputs", str(INPUTS), "--output", str(tmp_path)]
+    code = main(["--adapt", "transformers", "--disturb", "all", *places, SCRIPTS["transformers"]])
+    report = capsys.readouterr()
+    assert code == 0, report.out + report.err
+    assert report.out.count(f" of {STEPS}\n") == 3
 
 
 @pytest.mark.release_check
@@ -65,5 +76,5 @@ def test_the_recorder_changes_no_file(framework, tmp_path):
     program.run(command, tmp_path / "recorded")
     comparison = compare_runs(tmp_path / "plain", tmp_path / "recorded", parts=())
     assert not comparison.differences, comparison.format_report()
-    assert set(comparison.accepted) <= {accepted.TIMES, accepted.RANDOM_STATE_FILES}
+    assert set(comparison.accepted) <= {accepted.TIMES}
     assert any("predictions_1" in name for name in comparison.compared)

@@ -14,5 +14,6 @@ eval_strategy: steps
 eval_steps: 8
 logging_steps: 4
 use_peft: true
-lora_dropout: 0.0
+lora_dropout: 0.1
+disable_dropout: false
 precompute_ref_log_probs: true

@@ -3,6 +3,7 @@ stage: sft
 do_train: true
 finetuning_type: lora
 lora_target: all
+lora_dropout: 0.1
 dataset_dir: data
 dataset: instructions
 template: default

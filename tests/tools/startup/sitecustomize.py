@@ -1,9 +1,11 @@
-"""Let a test pace an unedited tool's steps, through files in the folder ``control``."""
+"""Let a test pace an unedited tool's steps and see their samples, through files in the folder ``control``."""
 
+import json
 import os
 import runpy
 import sys
 import time
+import zlib
 from pathlib import Path
 from types import ModuleType
 
@@ -44,14 +46,35 @@ def wait_at_each_step(module):
     module.DefaultFlowCallback.on_step_begin = on_step_begin
 
 
-def report_readiness(module):
-    join = module.TrainerRun.join
+def digest(value):
+    if hasattr(value, "items"):
+        return zlib.crc32(repr([(name, digest(each)) for name, each in value.items()]).encode())
+    if isinstance(value, list):
+        return list(map(digest, value))
+    return value.tolist() if hasattr(value, "tolist") else value
 
-    def report_and_join(*args, **kwargs):
-        (CONTROL / f"ready-{os.getpid()}").touch()
-        return join(*args, **kwargs)
 
-    module.TrainerRun.join = report_and_join
+def record_batches(module):
+    """Append a rank's batches and rate to ``trained.jsonl`` once their step has been applied."""
+    training_step = module.Trainer.training_step
+    on_step_end = module.DefaultFlowCallback.on_step_end
+    rows = []
+
+    def note_and_train(trainer, model, inputs, *args, **kwargs):
+        rate = trainer.optimizer.param_groups[0]["lr"]
+        rows.append({"batch": digest(inputs), "rate": rate, "size": trainer.args.world_size})
+        return training_step(trainer, model, inputs, *args, **kwargs)
+
+    def write_and_end(callback, args, state, control, **kwargs):
+        with (CONTROL / "trained.jsonl").open("a") as file:
+            file.write(
+                "".join(json.dumps({"step": state.global_step, **row}) + "\n" for row in rows)
+            )
+        rows.clear()
+        return on_step_end(callback, args, state, control, **kwargs)
+
+    module.Trainer.training_step = note_and_train
+    module.DefaultFlowCallback.on_step_end = write_and_end
 
 
 def wait_for_gloo(module):
@@ -74,4 +97,4 @@ after_import("axolotl.utils.environment", skip_peer_check)
 if "TORCHELASTIC_ERROR_FILE" in os.environ:  # a worker of torchrun
     after_import("torch.distributed", wait_for_gloo)
 after_import("transformers.trainer_callback", wait_at_each_step)
-after_import("shoal.integrations.shared.run", report_readiness)
+after_import("transformers.trainer", record_batches)

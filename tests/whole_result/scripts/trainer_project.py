@@ -21,7 +21,7 @@ def make_points(count, seed):
 class Classifier(nn.Module):
     def __init__(self):
         super().__init__()
-        self.layers = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 3))
+        self.layers = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Dropout(0.2), nn.Linear(16, 3))
 
     def forward(self, inputs, labels):
         logits = self.layers(inputs)
