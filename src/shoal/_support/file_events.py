@@ -62,11 +62,17 @@ class Action(enum.Enum):
 
 
 class Change(NamedTuple):
-    """A change that may yet fail. ``source`` is what is renamed or hard-linked to ``path``."""
+    """A change that may yet fail.
+
+    Attributes:
+        source: What is renamed or hard-linked to ``path``.
+        is_append: Whether the file is opened for appending.
+    """
 
     action: Action
     path: Path
     source: Path | None = None
+    is_append: bool = False
 
 
 class FileListener(Protocol):
@@ -227,7 +233,8 @@ def _parse_change(event: str, arguments: tuple[Any, ...]) -> Change | None:
         case "open" if arguments[2] & os.O_TRUNC:
             return _change_content(Action.OVERWRITE, arguments[0])
         case "open" if arguments[2] & _WRITE_FLAGS:
-            return _change_content(Action.WRITE, arguments[0])
+            is_append = bool(arguments[2] & os.O_APPEND)
+            return _change_content(Action.WRITE, arguments[0], is_append=is_append)
         case "os.truncate":
             return _change_content(Action.TRUNCATE, arguments[0])
         case "os.remove" | "os.rmdir":
@@ -246,10 +253,10 @@ def _parse_change(event: str, arguments: tuple[Any, ...]) -> Change | None:
             return None
 
 
-def _change_content(action: Action, file: object) -> Change | None:
+def _change_content(action: Action, file: object, *, is_append: bool = False) -> Change | None:
     if not isinstance(file, str | bytes | os.PathLike):
         return None  # a descriptor or a file object
-    return Change(action, Path(os.path.realpath(os.fsdecode(file))))
+    return Change(action, Path(os.path.realpath(os.fsdecode(file))), is_append=is_append)
 
 
 def _entry(path: Any, dir_fd: int | None) -> Path:

@@ -18,9 +18,9 @@ import shoal
 from shoal._support import file_events, saved_files
 from shoal._support.bucket import Bucket
 from shoal.errors import UsageError
+from shoal.integrations.hugging_face.checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.shared import file_transfer
 from shoal.integrations.transformers import elastic
-from shoal.integrations.transformers.checkpoints import BestCheckpoint, limit_bucket
 from shoal.launcher.storage.bucket import mirror
 from shoal.testing.threads import ThreadScript
 from tests.faults.cluster import BucketCluster, send

@@ -6,7 +6,6 @@ continues from that state, the primary undoes the saves that came later.
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import shutil
@@ -18,7 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from shoal._support.file_versions import name_version, shorten
+from shoal._support.file_versions import name_version
 from shoal._support.fs import write_json
 from shoal._support.saved_files import find_saved_files
 from shoal._support.setup_end import end_setup
@@ -36,6 +35,7 @@ from shoal.integrations.shared.save_journal import (
     SaveJournal,
     Undone,
     move_aside,
+    name_rewind,
     resolve_entry,
 )
 
@@ -275,9 +275,7 @@ class FrameworkFiles:
 
     @cached_property
     def _other_versions(self) -> Path:
-        name = time.strftime("rewind-%Y%m%d-%H%M%S")  # A bucket may hold those of other machines.
-        places = (self._run_dir / "other_versions" / f"{name}-{n}" for n in itertools.count(1))
-        return next(place for place in places if not place.exists())
+        return name_rewind(self._run_dir)
 
     def _rewind(self) -> None:
         earlier, self._earlier = self._earlier, []
@@ -297,17 +295,7 @@ class FrameworkFiles:
         self._report(undone)
 
     def _report(self, undone: Undone) -> None:
-        sentences: list[str] = []
-        if undone.failed:
-            sentences.append(
-                f"{len(undone.failed)} of the framework's files, such as {shorten(undone.failed[0])}, "
-                "cannot go back with the run: their earlier versions are gone, or the run directory was "
-                "copied or moved. Check its last and best checkpoints before you use them."
-            )
-        elif undone.withdrawn or undone.restored:
-            sentences.append("The framework's checkpoints have gone back with the run.")
-        sentences += [f"Later ones are in {shorten(place)}." for place in sorted(undone.places)]
-        if text := " ".join(sentences):
+        if text := undone.describe():
             self._session.recorder.notify({"kind": "note", "text": text}, text)
 
     def _prune(self) -> None:

@@ -14,7 +14,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -40,9 +40,15 @@ def _digest_command(pid: int) -> str:
 
 
 class OutputDirectories:
-    """The directories that a trainer is about to write to. Create it before the trainer joins."""
+    """The directories that a trainer is about to write to. Create it before the trainer joins.
 
-    def __init__(self, directories: Iterable[Any]) -> None:
+    Args:
+        rank: This worker's, if it has no fleet. The supervisor is then asked neither for that nor for a
+            turn, so the caller must let one worker at a time :meth:`follow`.
+    """
+
+    def __init__(self, directories: Iterable[Any], *, rank: int | None = None) -> None:
+        self._rank = rank
         self._created = find_created_files()
         self._working_dir = Path.cwd()
         directories = _list_local(directories)
@@ -95,7 +101,8 @@ class OutputDirectories:
         joined = self._working_dir / own, first_working_dir / first
         paths = [Path(os.path.normpath(each)) for each in joined]
         if self._created is not None and paths[0] != paths[1]:
-            with taking_turns(), unobserved():
+            turn = taking_turns() if self._rank is None else nullcontext()
+            with turn, unobserved():
                 self._created.refresh()
                 # `runs/ID/ID` differs in one run of components, but the script also saves to `runs/ID`.
                 pairs = [*_pair_differences(self._working_dir, first_working_dir)]
@@ -122,7 +129,9 @@ class OutputDirectories:
         own, first = directory.resolve(), target.resolve()
         if not (directory.is_symlink() or first.is_relative_to(own) or own.is_relative_to(first)):
             entries = itertools.chain([own], own.rglob("*")) if own.exists() else []
-            if _is_ranks_own(own, first) or not all(_is_from_setup(e, created) for e in entries):
+            rank = read_start_rank() if self._rank is None else self._rank
+            is_unused = all(_is_from_setup(entry, created) for entry in entries)
+            if _is_ranks_own(own, first, rank) or not is_unused:
                 return
             first.mkdir(parents=True, exist_ok=True)
             if own.exists():
@@ -159,9 +168,8 @@ def _is_from_setup(path: Path, created: CreatedFiles) -> bool:
     return point is not None and point.trainings < created.point.trainings
 
 
-def _is_ranks_own(own: Path, first: Path) -> bool:
+def _is_ranks_own(own: Path, first: Path, rank: int) -> bool:
     """Whether the names differ as ``rank1`` and ``rank0`` do. Each rank then keeps its own files."""
-    rank = read_start_rank()
     return rank > 0 and re.sub(rf"(?<!\d){rank}(?!\d)", "0", own.name) == first.name
 
 

@@ -10,12 +10,14 @@ save, or an undo, that is killed at any point can still be undone.
 from __future__ import annotations
 
 import errno
+import itertools
 import logging
 import os
 import shutil
 import threading
+import time
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -23,7 +25,7 @@ from typing import Any, NamedTuple
 
 from shoal._support import journal
 from shoal._support.file_events import Action, Change, add_listener, remove_listener
-from shoal._support.file_versions import KeptVersion, is_directory, name_version
+from shoal._support.file_versions import KeptVersion, is_directory, name_version, shorten
 from shoal._support.patches import Patch, Undo
 
 _log = logging.getLogger(__name__)
@@ -83,9 +85,23 @@ class Undone:
     failed: list[Path] = field(default_factory=list[Path])
     places: set[Path] = field(default_factory=set[Path])
 
+    def describe(self) -> str:
+        """Return the note for the user, which is empty if nothing was to be undone."""
+        sentences: list[str] = []
+        if self.failed:
+            sentences.append(
+                f"{len(self.failed)} of the framework's files, such as {shorten(self.failed[0])}, "
+                "cannot go back with the run: their earlier versions are gone, or the run directory was "
+                "copied or moved. Check its last and best checkpoints before you use them."
+            )
+        elif self.withdrawn or self.restored:
+            sentences.append("The framework's checkpoints have gone back with the run.")
+        sentences += [f"Later ones are in {shorten(place)}." for place in sorted(self.places)]
+        return " ".join(sentences)
+
 
 class SaveJournal:
-    """The saves of one fleet, in ``directory``."""
+    """The saves of one fleet or run, in ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -235,10 +251,16 @@ class SaveJournal:
         self.forget(reversed(saves))
         return undone
 
-    def release(self, saves: Iterable[Moment]) -> None:
-        """Complete the framework's removals. The files that ``saves`` created can still be withdrawn."""
+    def release(self, saves: Iterable[Moment], only: Container[Path] | None = None) -> None:
+        """Complete the framework's removals. The files that ``saves`` created can still be withdrawn.
+
+        Args:
+            only: the paths whose earlier versions go. The default is all.
+        """
         for moment in saves:
             for path, row in self.list_changes([moment]).items():
+                if only is not None and path not in only:
+                    continue
                 for version in self._list_candidates(path, row):
                     version.drop()
 
@@ -272,6 +294,13 @@ def _keep(candidates: list[KeptVersion], *, needs_content: bool) -> KeptVersion 
             "Cannot keep %s (%s). It will not return if the run goes back.", beside_file.path, error
         )
     return None
+
+
+def name_rewind(run_dir: Path) -> Path:
+    """Return a new directory for what is withdrawn when the run goes back. It is not created."""
+    name = time.strftime("rewind-%Y%m%d-%H%M%S")  # A bucket may hold those of other machines.
+    places = (run_dir / "other_versions" / f"{name}-{n}" for n in itertools.count(1))
+    return next(place for place in places if not place.exists())
 
 
 def resolve_entry(path: Path) -> Path:

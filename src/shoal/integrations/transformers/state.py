@@ -31,7 +31,7 @@ from shoal.integrations.hugging_face.secrets import blank_secrets
 from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.models import keeping_weights
 from shoal.integrations.shared.rank_entries import SaveHooks
-from shoal.integrations.transformers.directories import TrainerDirectories
+from shoal.integrations.transformers.directories import share_directories
 
 _log = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ class TransformersState:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.as_primary = trainer._as_primary
-        self.directories = TrainerDirectories(trainer)
+        self.directories = share_directories(trainer)
         self._first_arguments = {
             key: copy.deepcopy(callback.state().get("args", {}))
             for key, callback in self._callbacks().items()

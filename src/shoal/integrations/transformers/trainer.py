@@ -37,6 +37,7 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
+from shoal.integrations.hugging_face.checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.hugging_face.collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.hugging_face.device import use_own_gpu
 from shoal.integrations.hugging_face.mapped_weights import align_mapped_weights
@@ -61,7 +62,8 @@ from shoal.integrations.shared.refusals import check_trainer_loop, refuse
 from shoal.integrations.shared.run import TrainerRun, close_unless_sharded
 from shoal.integrations.shared.shared_pass import SharedPass
 from shoal.integrations.shared.start import may_join_a_run
-from shoal.integrations.transformers.checkpoints import BestCheckpoint, limit_bucket
+from shoal.integrations.transformers.checkpoints import share_best
+from shoal.integrations.transformers.directories import repeat_start
 from shoal.integrations.transformers.evaluation import (
     can_split,
     describe_ddp_difference,
@@ -342,8 +344,11 @@ class ShoalTrainer(Trainer):
         best = self.state.best_model_checkpoint
         checkpoint = self._find_best_checkpoint()
         run.files.collect_results(best)
-        if checkpoint and (directory := checkpoint.collect(run.workers)) != checkpoint.path:
-            self.state.best_model_checkpoint = str(directory)
+        if checkpoint:
+            share_best(checkpoint, run.workers)
+            directory = checkpoint.collect(is_primary=run.workers.rank == 0)
+            if directory != checkpoint.path:
+                self.state.best_model_checkpoint = str(directory)
         if self.args.should_save and best:  # With a limit of 1, Trainer now deletes the last one.
             limit_bucket(
                 self._output_dir, self.args.save_total_limit, [best], self.state.global_step
@@ -403,7 +408,7 @@ class ShoalTrainer(Trainer):
                 missing_checkpoint=self._missing_checkpoint,
             )
         if run.is_at_start:
-            state.directories.repeat_start(run)
+            repeat_start(state.directories, run)
         if steps != self._reference_steps and self._is_scheduler_planned:
             with patching(self, lr_scheduler=None):
                 run.replan(lambda: [self.create_scheduler(self._reference_steps)])
@@ -957,7 +962,7 @@ class ShoalTrainer(Trainer):
 
         checkpoint = BestCheckpoint(path, state.best_metric)
         if workers.is_sharded:  # No worker can write a copy by itself.
-            checkpoint.share(workers)
+            share_best(checkpoint, workers)
             checkpoint.remove_older_copies()
         else:
             checkpoint.replicate(save)
