@@ -1,14 +1,18 @@
 """A run in restart mode without processes: the real coordinator and routes, with fake workers and time."""
 
+import dataclasses
+import itertools
 import os
 import signal
 from types import SimpleNamespace
 
+from shoal._support.trainer_progress import TrainerProgress
 from shoal.distributed.control.client import versions
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership.mode import Attempt, Mode
 from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.run_start import RunStart
 from shoal.launcher.supervisor.restarts import RestartCoordinator
 from shoal.launcher.supervisor.server import ControlHandlers
 
@@ -23,6 +27,7 @@ class FakeRun:
         deaf: The workers that ignore SIGTERM.
         silent: The machines that send no heartbeats.
         reasons: The logged reason of each worker's exit.
+        variables: What each rank has been given.
     """
 
     def __init__(self, directory, workers, global_batch=None, **options):
@@ -41,21 +46,29 @@ class FakeRun:
         self._killed = set()
         self._restarting = {}
         self._begun = None
+        self.variables = {}
         (directory / "train.py").touch()
         defaults = {"resume_arguments": "{step}", "resume_pattern": f"{directory}/step_*"}
+        defaults["overrides"] = RunOverrides(global_batch=global_batch)
         self.config = LaunchConfig(
             train_script=directory / "train.py",
             run_dir=directory,
             start=workers,
             started_at=0.0,
-            overrides=RunOverrides(global_batch=global_batch),
             **defaults | options,
         ).check_batch_split()
         self.registry = WorkerRegistry(
-            start=workers, minimum=self.config.minimum, clock=lambda: self.now
+            start=workers,
+            minimum=self.config.minimum,
+            maximum=self.config.maximum,
+            replica_size=self.config.replica_size,
+            clock=lambda: self.now,
         )
         self.routes = ControlHandlers(self.registry, dict, dict)
         self.modes = self.routes.modes
+        self.modes.restarts_trainer = self.config.restarts_trainer
+        events = self.config.read_earlier_events()
+        self.routes.setup.start = RunStart(self.registry, self.config.overrides, events)
         self.modes.begin(Mode.RESTART, Attempt(is_open=False))
         outputs = SimpleNamespace(
             record=lambda kind, **fields: self.events.append({"kind": kind, **fields}),
@@ -158,6 +171,10 @@ class FakeRun:
         elif self.routes.on_exited(member.name, code)["restart"]:
             self._restarting[member.host] = self._restarting.get(member.host, 0) + 1
 
+    def _obey(self, member):
+        self.on_sigterm()
+        self._exit(member, -signal.SIGTERM)
+
     def _tick(self, seconds):
         self.now += seconds
         registry = self.registry
@@ -170,10 +187,10 @@ class FakeRun:
             if member.name in self._killed:
                 self._exit(member, -signal.SIGKILL)
             elif member.leave_requested_at is not None and member.name not in self.deaf:
-                self.on_sigterm()
-                self._exit(member, -signal.SIGTERM)
+                self._obey(member)
         for member in registry.pop_remote_exits():
             self.restarts.on_exit(member)
+        self.restarts.announce_mode()
         self.restarts.update(self.now)
         if registry.state.is_ending:
             return
@@ -190,4 +207,58 @@ class FakeRun:
             self._begun = attempt
             self.starts.append((attempt.size, " ".join(attempt.arguments)))
         for member in registry.active():
-            self.modes.on_variables(member.name, "127.0.0.1", 1)
+            if reply := self.modes.on_variables(member.name, "127.0.0.1", 1):
+                self.variables[member.name] = reply["variables"]
+
+
+class FakeTrainerRun(FakeRun):
+    """The same under ``--adapt transformers``. A rank that is told to end saves its step and exits with 75.
+
+    Attributes:
+        traits: What the ranks report about their trainer.
+        saved_step: That of the newest checkpoint.
+        signals: What each rank was ended with.
+    """
+
+    def __init__(self, directory, workers, world_size=None, **options):
+        self.traits = {"batches": 4, "local_batch": 8, "total_steps": 1000}
+        self.saved_step = 0
+        self.signals = {}
+        self._numbers = itertools.count()
+        overrides = RunOverrides(adapt="transformers", world_size=world_size)
+        options |= {"resume_arguments": None, "resume_pattern": None, "overrides": overrides}
+        super().__init__(directory, workers, **options)
+
+    @property
+    def ranks(self):
+        return [member.name for member in self.modes.list_ranks()]
+
+    def report(self, *names, writes=0, **fields):
+        """Change what these ranks report, or else all."""
+        first = TrainerProgress(step=self.saved_step, resumed_step=self.saved_step, **self.traits)
+        for name in names or self.ranks:
+            progress = dataclasses.replace(self.modes.attempt.trainers.get(name, first), **fields)
+            self.modes.on_trainer_progress(name, next(self._numbers), writes, vars(progress))
+
+    def train(self, steps, seconds=1.0):
+        attempt = self.modes.attempt
+        self.report()
+        for _ in range(steps):
+            self.now += seconds
+            self.report(step=attempt.trainer.step + 1)
+            self._tick(0.0)
+            if not attempt.is_open:
+                break
+        self.settle(2)
+
+    def save(self, *names):
+        """Let these ranks write a checkpoint of their step."""
+        self.saved_step = self.modes.attempt.trainer.step
+        self.report(*names, saved_step=self.saved_step, is_saving=False)
+
+    def _obey(self, member):
+        self.signals[member.name] = self.modes.attempt.end_signal
+        if member.name not in self.modes.attempt.trainers:
+            return self._exit(member, -self.modes.attempt.end_signal)
+        self.save(member.name)
+        self._exit(member, 75)

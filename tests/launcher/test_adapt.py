@@ -17,9 +17,11 @@ import torch
 from torch import nn
 
 import shoal
+from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import (
     ADAPT_VARIABLE,
     COMMAND_VARIABLE,
+    RESTARTS_TRAINER_VARIABLE,
     RUN_FILES_VARIABLE,
     worker_env,
 )
@@ -63,8 +65,13 @@ def enter_worker(parse, monkeypatch):
 
     def enter(line="shoal run --adapt transformers train.py"):
         variables = build_environment(parse(line), "w0", 0, "", "")
-        for name in (ADAPT_VARIABLE, COMMAND_VARIABLE):
+        for name in variables.keys() & {
+            ADAPT_VARIABLE,
+            COMMAND_VARIABLE,
+            RESTARTS_TRAINER_VARIABLE,
+        }:
             monkeypatch.setenv(name, variables[name])
+        monkeypatch.setattr(trainer_link, "on_training", [])
 
     yield enter
     adapt_guard._WRAPPERS.undo()
@@ -187,12 +194,22 @@ def step():
 def test_a_step_outside_a_trainer_is_refused_even_if_the_script_catches_it(
     enter_worker, frameworks
 ):
-    enter_worker()
+    enter_worker("shoal run --adapt transformers --global-batch 8 train.py")
     with pytest.raises(UsageError, match="steps outside a transformers Trainer"), require_adapter():
         frameworks.transformers()
         with pytest.raises(UsageError):
             step()
     step()
+
+
+def test_a_restarted_trainers_script_may_step_other_optimizers(enter_worker, frameworks):
+    enter_worker()
+    with require_adapter():
+        step()
+        frameworks.transformers()
+        (close_guard,) = trainer_link.on_training
+        close_guard()
+        frameworks.lightning().train(step)
 
 
 @pytest.mark.parametrize("trains", [False, True])
@@ -425,7 +442,6 @@ def test_the_running_trainer_is_found(frameworks):
 @pytest.mark.slow
 def test_only_a_trainer_that_the_option_accepts_is_adaptable():
     from lightning.pytorch import callbacks, strategies
-    from transformers import Trainer, TrainingArguments
 
     plain = {"callbacks": [], "val_check_interval": 1.0}
     for strategy, is_adaptable in [
@@ -440,12 +456,7 @@ def test_only_a_trainer_that_the_option_accepts_is_adaptable():
     pruned = plain | {"callbacks": [callbacks.ModelPruning("l1_unstructured")]}
     trainer = SimpleNamespace(strategy=strategies.DDPStrategy(), **pruned)
     assert not RunningTrainer("lightning", trainer).is_adaptable
-
-    for attribute in (None, "deepspeed", "fsdp", "save_on_each_node", "_buffered_inputs"):
-        trainer = Trainer(nn.Linear(1, 1), TrainingArguments("out", use_cpu=True))
-        if attribute:
-            setattr(trainer if attribute == "_buffered_inputs" else trainer.args, attribute, True)
-        assert RunningTrainer("transformers", trainer).is_adaptable == (attribute is None)
+    assert RunningTrainer("transformers", SimpleNamespace()).is_adaptable
 
 
 def test_the_module_that_a_wrapper_would_start_is_accepted_as_the_program(

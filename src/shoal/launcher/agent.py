@@ -178,6 +178,11 @@ class SupervisorLink:
         return self.orders.get("hand_over", False)
 
     @property
+    def restarts_trainer(self) -> bool:
+        """Whether the run restarts an adapted trainer, whose ranks save when they lose a peer."""
+        return "trainer" in self.orders
+
+    @property
     def poll_seconds(self) -> float:
         """How long a reply may take, which grows with the fleet."""
         return max(POLL_TIMEOUT_SECONDS, 10 * self.orders["seconds"])
@@ -215,6 +220,7 @@ class _WorkerExits:
         self.cancelled: set[str] = set()  # terminated before they connected
         self.hung: set[str] = set()  # killed on the supervisor's order
         self.restarting: set[str] = set()  # replaced together, once all have exited
+        self.completed: list[int] = []  # the attempt of each rank that has run the script's end
         self.postponed = 0  # replacements that wait for the end of an outage or a backoff
         self.own_code = RESUMABLE
         self.message = ""
@@ -466,6 +472,7 @@ class NodeAgent:
         while self._exits.unreported:
             self._report_exit(*self._exits.unreported.popitem())
         self._exits.restarting.clear()
+        self._exits.completed.clear()
         self._exits.postponed = 0
         self._held = 0
         self._devices.end_backoffs()
@@ -482,7 +489,7 @@ class NodeAgent:
                 "All devices of this machine are set aside. Repair them, and start it again."
             )
         if not is_shared:
-            rundir.check_joined(config.run_dir)
+            rundir.check_joined(config.run_dir, restarts_trainer=self.link.restarts_trainer)
         rundir.check_writable(config.run_dir)
         # The default, loopback, is unreachable from other machines.
         own_address = config.explicit_address or self.link.client.own_address
@@ -624,6 +631,10 @@ class NodeAgent:
             for name in self._exits.codes:
                 row = {"kind": "worker_joined", "time": time.time(), "worker": name}
                 events.append(row | config.shared_fields)
+            if config.first_size:
+                events.append(
+                    {"kind": "start_size", "time": time.time(), "workers": config.first_size}
+                )
         options = ["--resume", "--run-dir", str(config.run_dir), "--bind", config.bind]
         options += ["--port", self.link.client.address.rpartition(":")[2]]
         workers, groups_advice = config.start, ""
@@ -781,6 +792,8 @@ class NodeAgent:
             return self._handle_silence()
         self.link.store_orders(orders)
         self.is_stopping |= orders["stopping"]
+        if trainer := orders.get("trainer"):
+            self._follow_trainer(**trainer)
         if count := self._devices.release(orders.get("release", ())):
             self._exits.postponed += count
             self._exits.forget_failure()
@@ -795,6 +808,16 @@ class NodeAgent:
             self._machine.workers.terminate(name, orders.get("end_signal", signal.SIGTERM))
         for name in self.processes:
             self.link.forward_metrics(name)
+
+    def _follow_trainer(self, attempt: int, first_size: int | None) -> None:
+        """Keep what a takeover needs, and replace finished ranks if a peer's failure restarts the run."""
+        if first_size != self.config.first_size:
+            self.config = replace(self.config, first_size=first_size)
+        completed = self._exits.completed
+        if completed and completed[-1] < attempt:
+            self._exits.postponed += len(completed)
+            completed.clear()
+            self.link.awaits_result = False
 
     def _handle_silence(self) -> None:
         # A supervisor that renews its lease is alive behind a partition, which may heal.
@@ -835,7 +858,9 @@ class NodeAgent:
         if self.is_answered:
             for name, code in list(self._exits.unreported.items()):
                 self.link.forward_metrics(name)
-                if self.has_given_up or (self._is_leaving and code == RESUMABLE):
+                # Each disk gets a trainer's checkpoint, so its restart need not wait for this one.
+                has_left = self._is_leaving and code == RESUMABLE and not self.link.restarts_trainer
+                if self.has_given_up or has_left:
                     continue  # Its checkpoint is stored first, since the supervisor then resumes from it.
                 reply = self._report_exit(name, code)
                 if reply is None:
@@ -888,6 +913,8 @@ class NodeAgent:
         except OSError:
             return None
         self.link.awaits_result |= reply["has_completed"]
+        if reply["has_completed"] and code == SUCCESS:
+            self._exits.completed.append(reply["attempt"])
         if reply["restart"]:
             self._exits.restarting.add(name)
         return reply

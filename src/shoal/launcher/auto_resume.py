@@ -19,6 +19,7 @@ from shoal._support.masking import mask_secrets
 from shoal.errors import UsageError
 from shoal.integrations.shared.command import RunCommand
 from shoal.launcher.membership.exit_decision import HOW_TO_RESUME
+from shoal.launcher.rundir import shows_training
 
 # A resume refuses another --adapt or --world-size by itself.
 _TRAINING_OPTIONS = frozenset(
@@ -61,7 +62,7 @@ def _hash_file(path: Path) -> str | None:
 
 def has_trained(events: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the run may have trained. Until then, a corrected command loses nothing."""
-    return any(row.get("kind") == "describe" or row.get("mode") == "restart" for row in events)
+    return any(map(shows_training, events))
 
 
 def check_same_command(

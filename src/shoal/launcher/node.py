@@ -3,7 +3,7 @@
 An agent's workers keep running when the lease moves. Each agent holds a copy of the supervisor's table of
 workers, so the one that takes over knows the survivors on all machines and adopts them. Workers that its
 table lacks are killed and replaced. If the copy is too old to trust, the workers write a checkpoint and
-exit. Then, or if no trained worker is left, the takeover is a resume.
+exit. So do the ranks of a restarted trainer. Then, or if no trained worker is left, the takeover is a resume.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class _Action(enum.Enum):
     TAKE_OVER = enum.auto()
     """Try to take it."""
     STOP_WORKERS = enum.auto()
-    """Have the workers write a checkpoint and exit, because the copy of the table is too old."""
+    """Have the workers write a checkpoint and exit, because they cannot be adopted."""
     KILL_WORKERS = enum.auto()
     """Kill the workers, which no supervisor will adopt."""
 
@@ -348,7 +348,8 @@ class _Node:
             return _Action.TAKE_OVER if may_supervise and not is_held else _Action.FOLLOW
         if agent.has_given_up or not self._has_lost_supervisor():
             return _Action.FOLLOW
-        if agent.link.silent_seconds > ADOPTION_LEASES * record.seconds:
+        is_outdated = agent.link.silent_seconds > ADOPTION_LEASES * record.seconds
+        if is_outdated or agent.link.restarts_trainer:
             # Workers that a later launch has not adopted may not write.
             may_write = record.launch == agent.link.launch
             return _Action.STOP_WORKERS if may_write else _Action.KILL_WORKERS

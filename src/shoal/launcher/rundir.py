@@ -10,7 +10,7 @@ import re
 import secrets
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -80,8 +80,14 @@ def _has_begun_training(run_dir: Path) -> bool:
         return True
     # Only a script that calls shoal describes itself in that file.
     with contextlib.suppress(OSError, ShoalError):
-        return any(event.get("mode") == "restart" for event in read_events(run_dir))
+        return any(map(shows_training, read_events(run_dir)))
     return False
+
+
+def shows_training(event: Mapping[str, object]) -> bool:
+    """Return whether a run may have trained, given one of its events. Only a trainer's steps are certain."""
+    resumes_itself = event.get("mode") == "restart" and not event.get("restarts_trainer")
+    return resumes_itself or event.get("kind") in ("describe", "trained_size")
 
 
 def contains_run(run_dir: Path) -> bool:
@@ -317,9 +323,19 @@ def read_control(run_dir: Path) -> dict[str, object]:
         return {}
 
 
-def check_joined(run_dir: Path) -> None:
-    """Reject a joining machine's directory if its workers could load unrelated checkpoints."""
-    if any((run_dir / "checkpoints").glob("**/step-*")):
+def _names_its_run(checkpoint: Path) -> bool:
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return "trainer" in json.loads((checkpoint / MANIFEST).read_bytes())
+    return False
+
+
+def check_joined(run_dir: Path, *, restarts_trainer: bool = False) -> None:
+    """Reject a joining machine's directory if its workers could load unrelated checkpoints.
+
+    A restarted trainer ignores those that name another run.
+    """
+    checkpoints = (run_dir / "checkpoints").glob("**/step-*")
+    if not all(restarts_trainer and _names_its_run(path) for path in checkpoints):
         raise UsageError(
             f"--run-dir {run_dir} contains checkpoints of another run or launch. With --join, use "
             "an empty directory or omit --run-dir."

@@ -125,6 +125,11 @@ def _format_names(names: object) -> str:
     return ", ".join(map(str, names if isinstance(names, list) else [names]))
 
 
+def _name_start(attempt: Row) -> object:
+    step = _read("resumed_step")(attempt)
+    return f"step {format_count(step)}" if step else attempt.get("checkpoint")
+
+
 def _format_lr(row: Row) -> str:
     lr = to_float(row.get("lr"))
     target = to_float(row.get("lr_target"))
@@ -185,5 +190,5 @@ _ATTEMPT_COLUMNS: list[Column[Row]] = [
     Column("Optimizer steps", _read("steps"), format_count),
     Column("Steps lost", _read("lost_steps"), format_count),
     Column("Duration", _read("duration_seconds"), format_duration),
-    Column("Resumed from", lambda row: row.get("checkpoint")),
+    Column("Resumed from", _name_start),
 ]

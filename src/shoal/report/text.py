@@ -99,7 +99,10 @@ def _describe_training(run: RunData) -> str:
     if run.is_restart_mode:
         # The last attempt of an unfinished run is not listed.
         restarts = max(0, len(run.attempts) - run.finished)
-        text = f"Ran in restart mode, with {restarts} restart{'' if restarts == 1 else 's'}"
+        # Only an adapted trainer counts its steps across restarts.
+        counted = list_finite([run.summary], "steps") or list_finite(run.attempts, "step")[-1:]
+        text = f"Trained {format_count(counted[0])} steps" if counted else "Ran in restart mode"
+        text += f", with {restarts} restart{'' if restarts == 1 else 's'}"
         if lost := sum_lost_steps(run.attempts):
             text += f"; about {lost:,} step{' was' if lost == 1 else 's were'} lost"
         return text

@@ -136,6 +136,8 @@ class RunFacts:
         may_try_remedy: The launcher has not yet declined ``REPEAT_SETUP`` or ``EXCLUDE_NODE``.
         may_restart: In restart mode, the script is known to resume.
         has_advanced: In restart mode, this attempt has written a later checkpoint.
+        is_trainer: In restart mode, an adapted trainer saves its last step at a failure. There,
+            ``ever_committed`` is about this attempt.
         split_batch: The global batch if the present workers split it, and otherwise 0.
         first_workers: Those of the run's first step, or 0.
         wanted_workers: Those that the run has once all replacements have started, with this worker's.
@@ -161,6 +163,7 @@ class RunFacts:
     may_try_remedy: bool = False
     may_restart: bool = True
     has_advanced: bool = False
+    is_trainer: bool = False
     split_batch: int = 0
     first_workers: int = 0
     wanted_workers: int = 0
@@ -490,6 +493,8 @@ def _respond_to_attempt(worker: WorkerExit, run: RunFacts, history: ExitHistory)
     due_at = history.window.schedule_restart(
         worker.now, run.max_restarts, took_part=run.has_advanced, fleet_commits=run.commits
     )
+    if run.has_advanced:
+        history.startup_exceptions = 0
     if run.is_finished:
         text = "Another rank had finished, so the script is not restarted."
     elif not run.may_restart:
@@ -498,6 +503,12 @@ def _respond_to_attempt(worker: WorkerExit, run: RunFacts, history: ExitHistory)
         text = "That is the code of wrong arguments, so the script is not restarted."
     elif _cannot_start(run, history, has_raised=has_raised) and not run.is_max_restarts_given:
         text = f"The script has failed {MAX_STARTUP_EXCEPTIONS} times before its first step."
+        if run.is_trainer:
+            error = worker.output.last_line.rpartition("\n")[2]
+            text = (
+                f"The script has failed {MAX_STARTUP_EXCEPTIONS} times without saving a new step."
+            )
+            text += f" Its last error was: {error}" if error else ""
     elif due_at is None:
         text = f"The script has failed more often than --max-restarts {run.max_restarts} allows."
     else:

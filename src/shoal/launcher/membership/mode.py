@@ -105,6 +105,12 @@ class Attempt:
     def has_stepped(self) -> bool:
         return self.steps > 0 or self.has_compiled_steps
 
+    @property
+    def has_saved_steps(self) -> bool:
+        """Whether an adapted trainer has saved a later step than the one that it resumed."""
+        progress = self.trainer
+        return progress.saved_step > max(0, progress.resumed_step)
+
     def has_no_rank(self, name: str) -> bool:
         """Return whether all ranks belong to other workers."""
         return len(self.ranks) >= self.size > 0 and name not in self.ranks
@@ -168,6 +174,11 @@ class ModeService:
         """In restart mode, end all ranks with a launcher's signal, since they may have to save together."""
         if self.mode is Mode.RESTART and self.attempt.end_signal == signal.SIGTERM:
             self.attempt.end_signal = signum
+
+    @property
+    def trainer_field(self) -> dict[str, object]:
+        """What distinguishes such a run's events from those of a script that resumes by itself."""
+        return {"restarts_trainer": True} if self.restarts_trainer else {}
 
     @property
     def has_recorded_results(self) -> bool:
@@ -320,13 +331,17 @@ class ModeService:
             attempt.add_step_times(steps, times)
             member.row = row
 
-    def on_trainer_progress(self, name: str, number: int, writes: int, progress: Reply) -> None:
-        """Record a rank's ``TrainerProgress``. Two of its threads report, so a lower ``number`` is outdated."""
+    def on_trainer_progress(self, name: str, number: int, writes: int, progress: Reply) -> Reply:
+        """Record a rank's ``TrainerProgress``, and say whether a scripted event waits for a step.
+
+        Two of its threads report, so a lower ``number`` is outdated.
+        """
+        reply = {"is_awaited": self._registry.timing.report_triggers != (None, None)}
         member = self._find(name)
         report = TrainerProgress(**progress)
         with self._changed:
             if number < self._report_numbers.get(name, 0):
-                return
+                return reply
             self._report_numbers[name] = number
             attempt = self.attempt
             previous = attempt.trainers.get(name, TrainerProgress())
@@ -335,15 +350,17 @@ class ModeService:
             row["writes"] = writes
             if report.resumed_step >= 0:
                 row |= {"step": report.step, "total_steps": report.total_steps}
+                row["samples"] = report.step * report.batches * report.local_batch  # for --script
                 row["phase"] = "checkpoint" if report.is_saving else "training"
                 attempt.steps = max(attempt.steps, report.step - report.resumed_step)
-            self._registry.state.ever_committed |= attempt.steps > 0
+            self._registry.state.ever_committed |= report.step > 0
             if row != member.row:
                 attempt.active_at = self._registry.clock()
             member.row = row
             if report.step != previous.step:
                 member.advanced_at = self._registry.clock()
                 self._registry.wake()
+        return reply
 
     def on_claim_checkpoints(self, names: list[str]) -> None:
         """Record what a rank is about to write. See :mod:`shoal.launcher.checkpoint_ownership`."""

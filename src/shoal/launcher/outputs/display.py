@@ -166,6 +166,9 @@ def _count_samples(members: Sequence[WorkerRecord]) -> tuple[float, float | None
 
 
 def progress_line(status: RunStatus) -> str:
+    if "total_steps" in status.row:  # An adapted trainer in restart mode
+        total = f" of {status.row['total_steps']}" if status.row["total_steps"] else ""
+        return f"step {status.step:.0f}{total} · workers {status.row['size']}"
     if "attempt" in status.row:
         since = (
             f" since restart {status.row['attempt']}"
@@ -233,7 +236,7 @@ def describe_event(row: Row, minimum: int = 1) -> str:
         return "" if row.get("workers_after", minimum) < minimum else _describe_change(row, names)
     if kind == "notice":
         return f"Received a preemption notice for {names or 'this machine'}."
-    if kind == "drain" and row.get("mode") == "restart":
+    if kind == "drain" and row.get("mode") == "restart" and not row.get("restarts_trainer"):
         sent = row.get("forwarded", "SIGTERM")
         return (
             f"Stopping after {row['signal']}. The ranks get {sent}, and SIGKILL after "
@@ -303,7 +306,8 @@ def _describe_change(row: Row, names: str) -> str:
 def describe_finish(summary: Row) -> str:
     if attempts := summary.get("attempts"):
         restarts = f"{len(attempts) - 1} restart{'' if len(attempts) == 2 else 's'}"
-        return f"Finished in {format_duration(summary['seconds'])}, with {restarts}."
+        steps = f" after {summary['steps']:,} steps" if summary.get("steps") else ""
+        return f"Finished{steps} in {format_duration(summary['seconds'])}, with {restarts}."
     steps, samples, seconds = (summary[key] for key in ("steps", "samples_used", "seconds"))
     text = f"Finished after {steps:,} steps on {samples:,} samples, in {format_duration(seconds)}."
     if rounds := summary.get("rounds"):

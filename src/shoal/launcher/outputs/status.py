@@ -19,7 +19,7 @@ from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.membership.records import get_number
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
-from shoal.launcher.outputs.attempts import find_mode, list_attempts
+from shoal.launcher.outputs.attempts import describe_trainer, find_mode, list_attempts
 from shoal.launcher.outputs.display import format_throughput, is_worker_failure
 from shoal.launcher.outputs.summary import build_summary
 from shoal.launcher.script_checkpoints import ScriptCheckpoints, find_resume_options
@@ -43,7 +43,8 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     attempts = list_attempts(events, counts_open=True)
     mode = find_mode(events)
     script_checkpoint = None
-    if mode == "restart":
+    trainer = describe_trainer(events)
+    if mode == "restart" and trainer is None:
         script_checkpoint = (live or {}).get("script_checkpoint") or _find_script_checkpoint(
             run_dir, events
         )
@@ -54,6 +55,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     status: dict[str, Any] = {
         "state": _describe_state(run_dir, live, is_held=uploads.get("is_held", False)),
         "step": attempts[-1]["steps"] if attempts else summary["steps"],
+        "total_steps": None,
         "samples": summary["samples_used"],
         "total_samples": summary["samples_expected"],
         "samples_per_second": None,
@@ -66,6 +68,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "results": uploads.get("results", {}),
         "read_error": None,
         "mode": mode,
+        "restarts_trainer": trainer is not None,
         "script_checkpoint": script_checkpoint,
         "lost_steps": summary.get("lost_steps"),
         "repeated_steps": sum(each["steps"] for each in rollbacks),
@@ -79,6 +82,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "wanted_workers": live.get("wanted_workers") if live else None,
         "set_aside": live.get("set_aside", []) if live else [],
     }
+    status |= trainer or {}
     if live is not None:
         status |= {key: value for key, value in live.get("progress", {}).items() if value}
         status["workers"] = _list_workers(live)
@@ -212,7 +216,11 @@ def format_status(status: dict[str, Any]) -> str:
     parts = [status["state"], step]
     total = f" of {status['total_samples']:,.0f}" if status["total_samples"] else ""
     is_restart_mode = status.get("mode") == "restart"
-    if is_restart_mode:
+    resumes_itself = is_restart_mode and not status.get("restarts_trainer")
+    if status.get("restarts_trainer"):
+        parts[-1] += f" of {status['total_steps']:,}" if status["total_steps"] else ""
+        parts.append(f"restarts {status['restarts']}")
+    elif is_restart_mode:
         parts[-1] += " since the last start" if status["restarts"] else ""
         parts.append(f"restart mode · restarts {status['restarts']}")
     else:
@@ -238,9 +246,9 @@ def format_status(status: dict[str, Any]) -> str:
         lines.append("No supervisor answers. It is writing the report, handing over, or lost.")
     elif status["state"] == "running" and not status["workers"]:
         lines.append("No worker is listed. That needs a connection to the supervisor.")
-    if is_restart_mode and wanted:
+    if resumes_itself and wanted:
         lines.append("A resize waits for the script's next checkpoint.")
-    if is_restart_mode:
+    if resumes_itself:
         lines.append(_describe_script_checkpoint(status))
     elif status["checkpoint_step"] is None:
         lines.append("No durable checkpoint yet.")

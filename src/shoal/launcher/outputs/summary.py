@@ -21,7 +21,12 @@ from shoal.data.coverage import Coverage
 from shoal.distributed.control.metric_names import name_metric
 from shoal.launcher.membership.records import get_number
 from shoal.launcher.membership.restart_policy import RESUMABLE
-from shoal.launcher.outputs.attempts import find_mode, list_attempts, sum_lost_steps
+from shoal.launcher.outputs.attempts import (
+    describe_trainer,
+    find_mode,
+    list_attempts,
+    sum_lost_steps,
+)
 from shoal.launcher.outputs.lineage import (
     committed_rows,
     count_steps,
@@ -225,6 +230,8 @@ def build_summary(
     if find_mode(events) == "restart":
         summary |= dict.fromkeys(_UNKNOWN_IN_RESTART_MODE)
         summary["lost_steps"] = sum_lost_steps(attempts)
+    if trainer := describe_trainer(events):
+        summary |= {"steps": trainer.pop("step"), **trainer}
     return summary
 
 

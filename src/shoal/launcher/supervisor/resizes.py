@@ -4,16 +4,21 @@ An attempt's size is fixed, and need not be the number of workers: the others ar
 rank. A request or a join only changes the *planned* size. The attempt ends for it at a moment when that
 discards little (:mod:`.checkpoint_wait`). Other machines' workers are dismissed only after the new size
 has taken a step, so until then the run can return to the old one.
+
+An adapted trainer saves whenever it is told to end, so its run waits for no checkpoint. It gathers joins
+instead (:mod:`.trainer_sizes`).
 """
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from shoal._support.format import format_duration
 from shoal._support.limits import require_open_files
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
@@ -28,6 +33,11 @@ from shoal.launcher.script_checkpoints import ScriptCheckpoints
 from shoal.launcher.supervisor import resize_policy
 from shoal.launcher.supervisor.checkpoint_wait import CheckpointWait, describe_unsaved
 from shoal.launcher.supervisor.resize_policy import Ending, Trial, Verdict
+from shoal.launcher.supervisor.trainer_sizes import (
+    MAX_RESTART_SHARE,
+    RestartBudget,
+    TrainerSizes,
+)
 
 _SCHEDULE_COUNTS_WORKERS = (
     "Accelerate steps the script's scheduler once per worker, so the schedule in its checkpoints is wrong "
@@ -93,12 +103,17 @@ class ResizeCoordinator:
         self._requested = NO_LIMIT  # a smaller size, until the workers beyond it are dismissed
         self._kept = NO_LIMIT  # the size to which the run has returned, until the next request
         self._added_local = 0  # to the local target, since the last attempt began
+        self._target = NO_LIMIT  # the local one, when that attempt began
         self._trial: Trial | None = None
         # Written by the last attempt without a step, so it may say that training is over.
         self._untrained: Checkpoint | None = None
         self._wait = self._create_wait()
         self._attempt = Attempt()  # the last one that has begun
         self._named_idle: set[str] = set()
+        self._trainer: TrainerSizes | None = None
+        if modes.restarts_trainer:
+            self._trainer = TrainerSizes(modes, config.replica_size, record, events)
+        self.budget = RestartBudget()
 
     # Which size
 
@@ -107,12 +122,30 @@ class ResizeCoordinator:
         registry = self._registry
         with self._lock:
             available = registry.size.expected_local + registry.table.remote_workers
-            split = self._config.batch_split
-            allowed = split.list_sizes() if split else None
+            minimum = registry.size.minimum
+            most = min(available, self._requested, self._kept)
+            allowed = self._list_allowed(max(most, minimum))
             if fixed := self._find_fixed_size():
                 allowed = [fixed]
-            most = min(available, self._requested, self._kept)
-            return resize_policy.choose_size(most, registry.size.minimum, allowed)
+            return resize_policy.choose_size(most, minimum, allowed)
+
+    def _list_allowed(self, most: int) -> Sequence[int] | None:
+        """Return the sizes that hold the global batch, at least up to ``most``, or None if any will do."""
+        if self._trainer is not None:
+            return self._trainer.list_allowed(most)
+        split = self._config.batch_split
+        return split.list_sizes() if split else None
+
+    def _is_allowed(self, size: int) -> bool:
+        allowed = self._list_allowed(size)
+        return allowed is None or size in allowed
+
+    def has_possible_size(self) -> bool:
+        """Return whether ``--workers`` admits a size that the run can have, with enough machines."""
+        size = self._registry.size
+        with self._lock:
+            allowed = self._list_allowed(size.maximum)
+            return allowed is None or any(size.minimum <= each for each in allowed)
 
     def _find_fixed_size(self) -> int | None:
         trained = self._trained
@@ -130,6 +163,8 @@ class ResizeCoordinator:
             return f"The run needs exactly {count_workers(fixed)}. {_SCHEDULE_COUNTS_WORKERS}"
         if self._kept != NO_LIMIT:
             return "Another size has failed, so the run keeps this one until `shoal resize`."
+        if self._trainer is not None:
+            return self._trainer.explain()
         split = self._config.batch_split
         return f"{split.describe_sizes()}." if split else ""
 
@@ -146,11 +181,16 @@ class ResizeCoordinator:
             self._add_local(max(0, workers - present))
             self._wait.is_requested = workers != before
             self._wait.is_urgent = is_urgent and workers != before
-            notes = [self._wait.describe(attempt)] if workers != before else []
+            notes = [self._describe_moment(attempt)] if workers != before else []
             if self._trained is not None and workers not in (before, self._trained.workers):
                 notes.append(self._describe_batch(self._trained, workers))
             notes = [note for note in notes if note]
             return {"workers_before": before, "workers_after": workers, "notes": notes}
+
+    def _describe_moment(self, attempt: Attempt) -> str:
+        if self._trainer is None:
+            return self._wait.describe(attempt)
+        return "The trainer saves its last step, and the ranks restart." * attempt.has_stepped
 
     def _check_request(self, workers: int, *, is_urgent: bool) -> None:
         self._registry.size.check_size(workers)
@@ -163,6 +203,10 @@ class ResizeCoordinator:
         if split and workers not in split.list_sizes():
             raise UsageError(
                 f"Cannot resize to {count_workers(workers)}: {split.describe_sizes()}."
+            )
+        if self._trainer is not None and not self._is_allowed(workers):
+            raise UsageError(
+                f"Cannot resize to {count_workers(workers)}. {self._trainer.explain()}".strip()
             )
         attempt = self._modes.attempt
         has_unsaved_steps = attempt.has_stepped and not attempt.handles_sigterm
@@ -188,6 +232,8 @@ class ResizeCoordinator:
                     attempt.awaited_size = None
                     self._wait = self._create_wait()
                 return False
+            if self._trainer is not None:
+                return not self._gathers_joins(attempt, planned)
             if self._wait.is_over(attempt, self._wall_clock()):
                 return True
             if attempt.awaited_size != planned:
@@ -196,15 +242,41 @@ class ResizeCoordinator:
                 self._note(f"The run will have {count_workers(planned)}. {moment}")
             return False
 
+    def _gathers_joins(self, attempt: Attempt, planned: int) -> bool:
+        """Return whether a trainer's restart waits, and say so. Nothing that the user asks for does."""
+        is_asked_for = self._wait.is_requested or self._registry.size.target_local > self._target
+        if is_asked_for or planned < attempt.size:
+            return False
+        progress = attempt.trainer
+        if 0 < progress.total_steps <= progress.step:
+            return True  # More workers would only repeat the script's end.
+        seconds = self.budget.count_wait_seconds(self._registry.clock())
+        if 0 < seconds < math.inf and attempt.awaited_size != planned:
+            attempt.awaited_size = planned
+            self._note(
+                f"The run will have {count_workers(planned)} in {format_duration(seconds)}. It waits, "
+                f"so that restarts take at most {MAX_RESTART_SHARE:.0%} of its time. `shoal resize` does "
+                "not wait."
+            )
+        return seconds > 0
+
     def _create_wait(self) -> CheckpointWait:
         return CheckpointWait(self._config.resume_pattern, self._checkpoints)
+
+    @property
+    def starts_idle_workers(self) -> bool:
+        """Whether the launcher's own new workers start at once, because they are on other nodes."""
+        return self._trainer is not None and self._modes.has_node_per_worker
 
     def _plan_change(self, attempt: Attempt) -> int | None:
         planned = self.plan_size()
         if self._modes.refusal or not attempt.ranks or planned in (None, attempt.size):
             return None
         # The ranks train on until the machines that join have finished their imports.
-        is_ready = all(m.name in attempt.idle for m in self._list_idle() if m.host)
+        idle = self._list_idle()
+        is_ready = all(m.name in attempt.idle for m in idle if m.host or self.starts_idle_workers)
+        if self.starts_idle_workers:
+            is_ready &= attempt.size + len(idle) >= planned
         return planned if is_ready or planned < attempt.size else None
 
     # While an attempt runs
@@ -219,9 +291,13 @@ class ResizeCoordinator:
             last = self._attempt
             self._attempt = attempt
             self._wait = self._create_wait()
-            if last.has_stepped and (is_resize or last.size != attempt.size):
+            may_lose_steps = self._trainer is None and (is_resize or last.size != attempt.size)
+            if last.has_stepped and may_lose_steps:
                 self._note(self._describe_loss(last, attempt.size))
             self._update_trial(attempt.size)
+            if self._trainer is not None:
+                self._target = self._registry.size.target_local
+                return
             attempt.is_trial = self._trial is not None
             split = self._config.batch_split
             if split and self._config.holds_batch and self._order_size not in (0, attempt.size):
@@ -245,7 +321,7 @@ class ResizeCoordinator:
                 added_local += trial.added_local
             if self._config.may_restart:
                 self._trial = Trial(size=size, old_size=trained.workers, added_local=added_local)
-            if not self._config.holds_batch:
+            if not self._config.holds_batch and self._trainer is None:
                 sizes = f"from {trained.workers} to {count_workers(size)}"
                 self._note(
                     f"The size changes {sizes}. {self._describe_batch(trained, size)}".strip()
@@ -253,6 +329,8 @@ class ResizeCoordinator:
                 self._has_described_change = True
 
     def _describe_batch(self, trained: TrainedSize, size: int) -> str:
+        if self._trainer is not None:
+            return self._trainer.describe_batch(size)
         split = self._config.batch_split
         if split and self._config.holds_batch:
             return (
@@ -280,6 +358,8 @@ class ResizeCoordinator:
             if attempt is not self._attempt and attempt.size:
                 self.begin(attempt, is_resize=False)  # It had started before the mode was known.
             self._record_size(attempt)
+            if attempt.has_stepped:
+                self.budget.note_step(self._registry.clock())
             is_proven = attempt.has_stepped or self._trial is None
             if attempt.ranks and attempt.size <= self._requested < NO_LIMIT and is_proven:
                 self._dismiss_idle()
@@ -295,6 +375,8 @@ class ResizeCoordinator:
                     )
 
     def _record_size(self, attempt: Attempt) -> None:
+        if self._trainer is not None:
+            self._trainer.update(attempt)
         if not attempt.has_stepped:
             return
         # Rank 0's report of its scheduler may follow that of the first step.
@@ -349,6 +431,12 @@ class ResizeCoordinator:
                 self._checkpoints.skip(newest)  # SIGTERM may have interrupted it.
             self._add_local(min(0, self._requested - self._registry.size.target_local))
 
+    def record_last_reports(self) -> None:
+        """Store what an attempt has shown, if the run ends with it."""
+        with self._lock:
+            if self._trainer is not None:
+                self._record_size(self._modes.attempt)
+
     def judge(
         self, ending: Ending, culprit: WorkerRecord | None, ended: Sequence[WorkerRecord]
     ) -> tuple[Verdict, str]:
@@ -364,6 +452,9 @@ class ResizeCoordinator:
                 return Verdict.ORDINARY_FAILURE, ""
             added_local = trial.added_local + self._added_local
             can_return = self._can_return(trial.old_size, added_local, ended)
+            has_raised = culprit is not None and (culprit.code or 0) > 0
+            if self._trainer is not None and not (has_raised and can_return):
+                return Verdict.ORDINARY_FAILURE, ""  # Its checkpoints are whole, and suit any size.
             verdict = resize_policy.judge_trial(trial, ending, can_return=can_return)
             if not can_return and culprit is not None and culprit.code == USER_ERROR:
                 verdict = Verdict.ORDINARY_FAILURE  # The command of a resume may be wrong.
@@ -390,11 +481,8 @@ class ResizeCoordinator:
         returning = Counter(m.host for m in ended if m.host and m.will_return)
         registered = Counter(m.host for m in registry.active() if m.host)
         local = min(max(0, registry.size.target_local - added_local), registry.size.local_capacity)
-        split = self._config.batch_split
-        is_allowed = split is None or size in split.list_sizes()
-        return (
-            is_allowed and registry.size.minimum <= size <= local + (returning | registered).total()
-        )
+        most = local + (returning | registered).total()
+        return self._is_allowed(size) and registry.size.minimum <= size <= most
 
     def _note(self, text: str) -> None:
         self._record("note", text=text)

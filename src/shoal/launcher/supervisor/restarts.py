@@ -2,6 +2,9 @@
 
 Invariant: no worker of an attempt starts before all workers of the previous one have exited. Each machine
 then starts its workers together, so its ranks are consecutive, and the devices' memory is free.
+
+A script resumes from its own checkpoints. An adapted trainer (:mod:`shoal.trainers`) instead saves its last
+step when it is told to end or loses a peer, exits with 75, and finds that checkpoint by itself.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ from shoal.launcher.membership.restart_policy import (
     SUCCESS,
     USER_ERROR,
 )
+from shoal.launcher.membership.watchdog import GRACE_FACTOR
 from shoal.launcher.outputs.attempts import list_attempts
+from shoal.launcher.outputs.display import count_workers
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.resume_arguments import CLOCK_SLACK_SECONDS
 from shoal.launcher.rundir import read_events
@@ -51,6 +56,8 @@ from shoal.launcher.worker_group import WorkerGroup
 
 # How long the next attempt waits for another machine to register its new workers.
 RETURN_SECONDS = 5.0
+# So many times in a row, a trainer's ranks may stop unasked without having saved a new step.
+MAX_IDLE_STOPS = 3
 _PORTING = "A script that calls shoal loses one step instead, and restarts only the failed worker."
 _RESTARTING_TRAINER = (
     "The trainer runs its own loop. At a failure or a resize, it saves its last step, and all ranks "
@@ -125,6 +132,10 @@ class RestartCoordinator:
         self._steps_at_failure = 0
         self._has_trained = False
         self._advances = 0  # the attempts that have written a checkpoint
+        self._has_saved_steps = config.takeover  # of a trainer, in an attempt that has ended
+        self._idle_stops = 0
+        self._saving_at = -math.inf  # when a trainer's rank was last seen writing a checkpoint
+        self._announced_resume: Attempt | None = None
 
     @property
     def is_active(self) -> bool:
@@ -140,6 +151,8 @@ class RestartCoordinator:
 
         Without ``--resume-from``, any step counts, unless the launch has ended because of its failures.
         """
+        if self.modes.restarts_trainer:
+            return self._has_saved_steps or self.modes.attempt.has_saved_steps
         has_stepped = self._has_stepped or self.modes.attempt.has_stepped
         if self.config.resume_pattern is None:
             return self.config.may_restart and has_stepped and not self._has_given_up
@@ -150,11 +163,19 @@ class RestartCoordinator:
         return has_stepped or earlier is None or newest.path != earlier.path
 
     def allows_starts(self, now: float) -> bool:
+        attempt = self.modes.attempt
+        if self._phase is AttemptPhase.RUNNING and self.is_active:
+            is_complete = len(attempt.ranks) >= attempt.size and not self._exited
+            return self._resizes.starts_idle_workers and is_complete
         return not self.is_active or (self._phase is AttemptPhase.WAITING and now >= self._due_at)
 
     def on_exit(self, member: WorkerRecord) -> None:
         """Log an exit. What it means is decided once all ranks have exited."""
         is_expected = member.leave_requested_at is not None or self._has_failure()
+        if self.modes.restarts_trainer:
+            # Its peers save and exit at once, so the supervisor may hear of a kill after their exits.
+            is_killed = member.code == -signal.SIGKILL
+            is_expected = (is_expected or member.code == RESUMABLE) and not is_killed
         # The ranks do not need an idle worker.
         if member in self._ending or not self.modes.attempt.has_no_rank(member.name):
             self._exited.append(member)
@@ -168,6 +189,8 @@ class RestartCoordinator:
 
     def update(self, now: float) -> None:
         """Advance the current attempt. Call it before workers are started."""
+        if self.modes.restarts_trainer:
+            self._watch_trainer(now)
         if self._announced_mode is not Mode.RESTART or self.registry.state.is_ending:
             return
         if self._phase is AttemptPhase.WAITING and any(m not in self._ending for m in self._exited):
@@ -206,7 +229,7 @@ class RestartCoordinator:
         else:
             self.modes.refusal = f"Another size needs a restart of the script. {HOW_TO_RESUME}"
             text = f"Restart mode: without --resume-args, a failure ends the run. {_PORTING}"
-        self.outputs.record("mode", mode=mode, text=text)
+        self.outputs.record("mode", mode=mode, text=text, **self.modes.trainer_field)
         knows_resume = self.config.resume_arguments is not None or self.modes.restarts_trainer
         if mode is Mode.RESTART and self.config.resume and not knows_resume:
             self.outputs.note(
@@ -226,7 +249,7 @@ class RestartCoordinator:
             is_early = member.exited_at is not None and member.exited_at < self._decided_at
             if is_early and attempt.number == 0 and member not in self._exited:
                 self._exited.append(member)  # It ended before the mode was known.
-        if self._has_failure() or attempt.calls_shoal:
+        if self._has_failure() or self._has_stopped_rank() or attempt.calls_shoal:
             self._end_attempt(now)
         elif self.has_finished_rank:
             if all(member in self._exited for member in self.modes.list_ranks()):
@@ -236,6 +259,24 @@ class RestartCoordinator:
         if self._phase is AttemptPhase.RUNNING and not registry.state.is_ending:
             self._handle_stalls(now)
 
+    def _watch_trainer(self, now: float) -> None:
+        """Say where it has resumed, and keep every time limit but a given one from cutting off its save."""
+        attempt = self.modes.attempt
+        self._announce_resume()
+        live = self.registry.live_workers() or set()
+        is_saving = any(each.is_saving for name, each in attempt.trainers.items() if name in live)
+        # A save can hang too, as on a device that waits for a lost peer.
+        if is_saving and now - attempt.active_at < GRACE_FACTOR * self.config.hang_seconds:
+            self._saving_at = now
+            for member in self.registry.alive():
+                member.progressed_at = now
+
+    def _announce_resume(self) -> None:
+        attempt = self.modes.attempt
+        if attempt is not self._announced_resume and (step := attempt.trainer.resumed_step) > 0:
+            self._announced_resume = attempt
+            self.outputs.record("resume", step=step)
+
     def _mention_adapt(self, framework: str) -> None:
         if not framework or self._has_mentioned_adapt:
             return
@@ -244,7 +285,16 @@ class RestartCoordinator:
         self.outputs.note(f"{_ADAPTING} start your next run with --adapt {framework}{replaced}.")
 
     def _has_failure(self) -> bool:
-        return any(m.code != SUCCESS and m.leave_requested_at is None for m in self._exited)
+        return any(self._has_failed(m) and m.leave_requested_at is None for m in self._exited)
+
+    def _has_failed(self, member: WorkerRecord) -> bool:
+        has_stopped = self.modes.restarts_trainer and member.code == RESUMABLE
+        return member.code != SUCCESS and not has_stopped
+
+    def _has_stopped_rank(self) -> bool:
+        """Whether a trainer's rank has exited unasked, because of a signal, its size or a lost peer."""
+        unasked = (m for m in self._exited if m.leave_requested_at is None)
+        return self.modes.restarts_trainer and any(m.code == RESUMABLE for m in unasked)
 
     def _has_lost_rank(self) -> bool:
         attempt = self.modes.attempt
@@ -283,6 +333,8 @@ class RestartCoordinator:
         if self._has_finished_untrained():
             return self._end_attempt(now)
         if any(member.leave_requested_at is not None for member in self.modes.list_ranks()):
+            if self.modes.restarts_trainer:
+                return self._end_attempt(now)  # Its finished training is stored.
             message = "A rank had to leave after another had finished. Its results may be missing."
             return self.exits.fail(RESUMABLE, message)
         self._record_attempt("finish")
@@ -292,7 +344,8 @@ class RestartCoordinator:
 
     def _end_attempt(self, now: float) -> None:
         """Signal all workers, as torchrun does, so that a script can write a checkpoint."""
-        is_failure = self._has_failure() or self._is_stalled
+        is_failure = self._has_failure() or self._has_stopped_rank() or self._is_stalled
+        self._resizes.budget.note_stop(now)
         drain_seconds = self.config.drain_seconds
         self._due_at = now + (min(drain_seconds, FAILURE_DRAIN_SECONDS) if is_failure else math.inf)
         self._phase = AttemptPhase.ENDING
@@ -314,7 +367,7 @@ class RestartCoordinator:
             for member in remaining:
                 if member.host and member.name not in live:
                     self.registry.record_exit(member.name, -signal.SIGKILL)
-                else:
+                elif now >= self._saving_at + FAILURE_DRAIN_SECONDS:
                     self._kill(member, "drain")
         if not remaining and all(member in self._exited for member in self._ending):
             self._conclude(now)
@@ -332,21 +385,49 @@ class RestartCoordinator:
         is_failure = culprit is not None or self._is_stalled
         self._is_resize = not (is_failure or self._has_finished_untrained())
         self._phase = AttemptPhase.WAITING
-        self._record_attempt("resize" if self._is_resize else "failure")
+        is_signal = self._has_stopped_rank() and not attempt.trainer.wants_other_size
+        planned_reason = "signal" if is_signal else "resize"
+        self._record_attempt(planned_reason if self._is_resize else "failure")
         self._resizes.conclude()
-        if self._is_resize and not self._may_resize():
+        if self._is_resize and not (self._may_resize() and self._may_follow_stop()):
             return
         due_at = now if self._is_resize else self._judge_attempt(culprit, now)
         if due_at is None:
             return
-        hosts = {m.host for m in self._ending if m.host and m.will_return}
+        hosts = {m.host for m in self._ending if m.host and self._will_return(m)}
         self._returning = dict.fromkeys(hosts, now + RETURN_SECONDS)
         self._exited = [m for m in self._exited if m not in self._ending]
         self._is_stalled = False
         self._due_at = due_at
         self.modes.begin(Mode.RESTART, Attempt(number=attempt.number + 1, is_open=False))
 
+    def _will_return(self, member: WorkerRecord) -> bool:
+        """A machine also replaces a trainer's finished ranks, once it sees that another attempt follows."""
+        has_finished = member.code == SUCCESS and member.leave_requested_at is None
+        return member.will_return or (has_finished and self.modes.restarts_trainer)
+
+    def _may_follow_stop(self) -> bool:
+        """Stop the run if a trainer's ranks keep exiting unasked. A size that it refuses is never repeated."""
+        attempt = self.modes.attempt
+        if attempt.has_saved_steps:
+            self._idle_stops = 0
+        if not self._has_stopped_rank() or attempt.trainer.wants_other_size:
+            return True
+        self._idle_stops += not attempt.has_saved_steps
+        if self._idle_stops <= MAX_IDLE_STOPS:
+            self.outputs.note(
+                "The ranks have stopped, because one has got a signal or lost another."
+            )
+            return True
+        errors = [f"{error.rstrip()}\n" for error in attempt.errors.values()]
+        message = f"The ranks have stopped {self._idle_stops} times in a row without a new step."
+        self.exits.fail(RESUMABLE, "".join([*errors[:1], message]))
+        return False
+
     def _become_elastic(self) -> None:
+        if self.modes.restarts_trainer:
+            self.outputs.note("The script calls shoal itself, so it starts again in elastic mode.")
+            return self.modes.begin(Mode.ELASTIC, Attempt())
         if option := self.config.restart_option:
             message = f"The script calls shoal, which resumes and resizes it. Omit {option}."
             return self.exits.fail(USER_ERROR, message)
@@ -375,15 +456,15 @@ class RestartCoordinator:
 
     def _find_culprit(self) -> WorkerRecord | None:
         """Return the worker that failed first. Its peers then fail too, and may be reaped earlier."""
-        failed = [m for m in self._ending if m.code != SUCCESS]
+        failed = list(filter(self._has_failed, self._ending))
         unasked = [m for m in failed if m.leave_requested_at is None]
-        if not unasked:
+        if not (unasked or self._has_stopped_rank()):
             return None
         # The supervisor may learn of a kill only after it has told that worker to end.
         killed = [m for m in failed if m.code == -signal.SIGKILL and m.killed != "drain"]
         reported = (m for name in self.modes.attempt.errors for m in failed if m.name == name)
         exited = [m for m in unasked if m.name not in self.modes.attempt.errors]
-        return next(iter([*killed, *exited, *reported]))
+        return next(iter([*killed, *exited, *reported]), None)
 
     def _judge_attempt(self, culprit: WorkerRecord | None, now: float) -> float | None:
         """Show the cause, and return when to restart. If the run ends instead, return None."""
@@ -394,7 +475,9 @@ class RestartCoordinator:
             has_stepped = self.modes.attempt.has_stepped
             ending = Ending.FAILED_AFTER_STEP if has_stepped else Ending.FAILED_WITHOUT_STEP
             self.outputs.note("The ranks hung." if culprit is None else _describe_exit(culprit))
-        if error and not self.outputs.console.has_shown(error):
+        # The refusal of a trainer's run becomes the run's last message.
+        is_refusal = self.modes.restarts_trainer and culprit and culprit.code == USER_ERROR
+        if error and not (is_refusal or self.outputs.console.has_shown(error)):
             self.outputs.print(f"Its last output was:\n{error}")
         if self.has_finished_rank and ending is Ending.FAILED_AFTER_STEP:
             return self._handle_failure(culprit, error, now)
@@ -403,6 +486,8 @@ class RestartCoordinator:
             return self._handle_failure(culprit, error, now)
         if verdict is Verdict.STOP:
             return self.exits.fail(RESUMABLE, text)
+        if is_refusal and error:
+            self.outputs.print(error)
         self.outputs.note(text)
         if verdict is Verdict.RETRY and has_raised:
             self._checkpoints.skip_resumed()
@@ -411,6 +496,9 @@ class RestartCoordinator:
     def _handle_failure(self, culprit: WorkerRecord | None, error: str, now: float) -> float | None:
         steps = self.modes.attempt.steps
         code = (culprit.code or SUCCESS) if culprit else -signal.SIGKILL  # The ranks hung.
+        is_trainer = self.modes.restarts_trainer
+        if is_trainer and culprit is not None and code == USER_ERROR:
+            return self.exits.fail(USER_ERROR, error or _describe_exit(culprit))
         has_advanced = self._has_advanced(has_raised=code > 0)
         self._steps_at_failure = steps
         self._advances += has_advanced
@@ -423,8 +511,9 @@ class RestartCoordinator:
             max_restarts=self.config.max_restarts,
             is_max_restarts_given=self.config.is_max_restarts_given,
             commits=self._advances,
-            ever_committed=self._has_trained,
-            is_finished=self.has_finished_rank,
+            ever_committed=has_advanced if is_trainer else self._has_trained,
+            is_finished=self.has_finished_rank and not is_trainer,
+            is_trainer=is_trainer,
             may_restart=self.config.may_restart,
             has_advanced=has_advanced,
         )
@@ -443,6 +532,8 @@ class RestartCoordinator:
 
     def _has_advanced(self, *, has_raised: bool) -> bool:
         """Return whether the attempt has written a later checkpoint than the one that it resumed."""
+        if self.modes.restarts_trainer:
+            return self.modes.attempt.has_saved_steps
         newest, resumed = self._checkpoints.find_newest(), self._checkpoints.resumed
         if newest is None or newest == resumed:
             return False
@@ -471,18 +562,37 @@ class RestartCoordinator:
         has_report = attempt.steps > 0 or (bool(attempt.errors) and not attempt.has_compiled_steps)
         if reason == "finish" or (has_report and not attempt.steps):
             lost_steps = 0
+        counts = {"steps": attempt.steps if has_report else None, "lost_steps": lost_steps}
+        if self.modes.restarts_trainer:
+            self._announce_resume()
+            self._resizes.record_last_reports()
+            self._has_saved_steps |= attempt.has_saved_steps
+            counts = self._count_trainer_steps(is_finished=reason == "finish")
         self.outputs.record(
             "attempt_end",
             number=attempt.number,
             workers=attempt.size,
-            steps=attempt.steps if has_report else None,
-            lost_steps=lost_steps,
+            **counts,
             newest_checkpoint=newest and newest.path,
             newest_checkpoint_time=newest and newest.modified_at,
             duration_seconds=round(self.registry.clock() - self._began_at, 3),
             checkpoint=self._checkpoints.resumed and self._checkpoints.resumed.path,
             reason=reason,
         )
+
+    def _count_trainer_steps(self, *, is_finished: bool) -> dict[str, int | None]:
+        attempt = self.modes.attempt
+        progress = attempt.trainer
+        if progress.resumed_step < 0:
+            return {"steps": 0, "lost_steps": 0}
+        kept = progress.step if is_finished else max(progress.resumed_step, progress.saved_step)
+        # A killed rank may have reported a step that its peers have not completed, or not yet have.
+        return {
+            "steps": attempt.steps,
+            "lost_steps": max(0, progress.step - kept),
+            "resumed_step": progress.resumed_step,
+            "step": max(progress.step, kept),
+        }
 
     def record_stop(self) -> None:
         """Log the attempt that a stop of the run has ended."""
@@ -494,7 +604,8 @@ class RestartCoordinator:
     def begin_if_ready(self, now: float) -> None:
         """Open the waiting attempt once all its workers are registered. Call it after they are started."""
         registry = self.registry
-        if not (self.is_active and self.allows_starts(now)) or registry.state.is_ending:
+        is_due = self._phase is AttemptPhase.WAITING and now >= self._due_at
+        if not (self.is_active and is_due) or registry.state.is_ending:
             return
         active = registry.active()
         hosts = {member.host for member in active}
@@ -513,7 +624,13 @@ class RestartCoordinator:
         split = self.config.batch_split
         attempt = Attempt(number=self.modes.attempt.number, size=size)
         attempt.placeholders = split.compute_values(size) if split else {}
-        if attempt.number or self.config.resume:
+        if self.modes.restarts_trainer:
+            if self._lacking_since is not None:
+                self._resizes.budget.skip(now - self._lacking_since)
+            if attempt.number:
+                text = f"Restarting all ranks on {count_workers(size)}."
+                self.outputs.record("restart", number=attempt.number, arguments=[], text=text)
+        elif attempt.number or self.config.resume:
             registry.state.ever_committed = True  # An error must not discard the run's directory.
             try:
                 attempt.arguments, text = self._checkpoints.choose_arguments()
@@ -549,7 +666,11 @@ class RestartCoordinator:
     def _await_workers(self, now: float) -> None:
         """Wait for other machines, because the present workers fill no size that the run can have."""
         seconds = self.config.patience_seconds
-        if self._lacking_since is None:
+        is_new = self._lacking_since is None
+        if is_new and self.modes.restarts_trainer and not self._resizes.has_possible_size():
+            advice = "Start it with such a number of workers, or with a range that includes one."
+            self.exits.fail(USER_ERROR, f"{self._resizes.explain_size()} {advice}")
+        elif self._lacking_since is None:
             self._lacking_since = now
             reason = self._resizes.explain_size()
             self.outputs.note(f"Waiting up to {seconds:g} s for more workers. {reason}")

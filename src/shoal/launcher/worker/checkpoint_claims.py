@@ -60,7 +60,7 @@ class CheckpointClaims:
 
 def list_claims(pattern: CheckpointPattern, change: Change) -> set[str]:
     """Return the names that a change makes this run's."""
-    action, path, source = change
+    action, path, source = change.action, change.path, change.source
     # A script may look for a free folder by trying to create those of other runs.
     if action is Action.REMOVE or (action is Action.CREATE and os.path.lexists(path)):
         return set()

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _REPORT_SECONDS = 0.25
+_AWAITED_REPORT_SECONDS = 0.02  # while a scripted event waits for a trainer's step
 _RETRY_SECONDS = 1.0
 # A trainer's rank waits no longer for a supervisor, which may be gone, before it saves or exits.
 _LAST_CALL_SECONDS = 2.0
@@ -303,10 +304,10 @@ class ScriptLink:
         from shoal.distributed.control.failover import check_lease
 
         if worker_env.restarts_trainer:
-            self._report_trainer(client)
             if not is_last:
                 check_lease()
-            return _REPORT_SECONDS
+            is_awaited = self._report_trainer(client)["is_awaited"]
+            return _AWAITED_REPORT_SECONDS if is_awaited else _REPORT_SECONDS
         check_lease()
         self._send_claims()
         steps = self._steps
@@ -331,7 +332,7 @@ class ScriptLink:
         if self._reporter is not None:
             self._reporter.wake()
 
-    def _report_trainer(self, client: ControlClient) -> None:
+    def _report_trainer(self, client: ControlClient) -> dict[str, Any]:
         """Any thread may call this. The supervisor ignores events that it has, and older progress."""
         name = worker_env.name
         first = self._sent_events
@@ -345,7 +346,7 @@ class ScriptLink:
             self.writes += pending_bytes != self._pending_bytes
             self._pending_bytes = pending_bytes
         body = {"name": name, "number": number, "writes": self.writes, "progress": progress}
-        client.call("trainer_progress", body)
+        return client.call("trainer_progress", body)
 
     def _flush_trainer(self) -> None:
         if self._is_watching:
