@@ -196,6 +196,18 @@ def test_a_rank_is_not_killed_while_it_saves_unless_that_hangs(start, writes, se
     assert (progressed_at == run.now) == writes == run.registry.is_alive("w0")
 
 
+def test_a_planned_change_waits_for_a_long_step_while_all_ranks_live(start):
+    run = start(2)
+    run.train(2)
+    run.deaf = {"w0", "w1"}
+    run.resize(1)
+    run.settle(100)
+    assert run.registry.find_drain_progress() == run.now
+    run.exit(w1=KILLED)
+    run.settle(100)
+    assert run.registry.find_drain_progress() == run.now - 100
+
+
 def test_a_rank_that_neither_saves_nor_exits_is_killed(start):
     run = start(2)
     run.train(2)

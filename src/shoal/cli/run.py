@@ -317,7 +317,7 @@ def run(
         float,
         typer.Option(
             "--patience",
-            help="Seconds to wait with fewer than MIN workers before a resumable stop.",
+            help="Seconds to wait with too few workers to train before a resumable stop.",
             rich_help_panel=_FAILURES,
         ),
     ] = LaunchConfig.patience_seconds,

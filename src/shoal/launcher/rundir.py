@@ -43,7 +43,7 @@ _RUN_FILES = (
 # What shoal's workers can have written before a run's first step, apart from the files named after them.
 _SET_UP_FILES = (
     *("advice.json", f"checkpoints/**/step-{'[0-9]' * 12}"),
-    *(".created", ".saves", ".primary", ".prepare_data.lock"),
+    *("checkpoints/.step-*", ".created", ".saves", ".primary", ".prepare_data.lock"),
 )
 _WORKER_NAME = re.compile(r"[wx][0-9]+")
 _LEASE_FILES = (CONTROL_FILE, LOCK_FILE, ".lease-*")

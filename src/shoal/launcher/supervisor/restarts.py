@@ -265,9 +265,13 @@ class RestartCoordinator:
         self._announce_resume()
         live = self.registry.live_workers() or set()
         is_saving = any(each.is_saving for name, each in attempt.trainers.items() if name in live)
-        # A save can hang too, as on a device that waits for a lost peer.
-        if is_saving and now - attempt.active_at < GRACE_FACTOR * self.config.hang_seconds:
+        if now - attempt.active_at > GRACE_FACTOR * self.config.hang_seconds:
+            return  # A save can hang too, as on a device that waits for a lost peer.
+        if is_saving:
             self._saving_at = now
+        # Sharded ranks save only together, after the step or the evaluation that they are in.
+        is_training = attempt.trainer.step < attempt.trainer.total_steps and attempt.ranks <= live
+        if is_saving or is_training:
             for member in self.registry.alive():
                 member.progressed_at = now
 

@@ -210,7 +210,10 @@ class ScriptLink:
             end_setup()  # The script's own resume decides what becomes of its files.
             label += f" {worker_env.name}"
             after_import("accelerate.scheduler", self._watch_scheduler)
-        os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+        # With 1, NCCL's watchdog would end a trainer's survivor before it has written its checkpoint.
+        os.environ.setdefault(
+            "TORCH_NCCL_ASYNC_ERROR_HANDLING", "0" if worker_env.restarts_trainer else "1"
+        )
         if self._seed is not None:
             separate_generators(self._seed, label)
         self._reporter = BackgroundCaller(self._connect(), self._report, self._flush)

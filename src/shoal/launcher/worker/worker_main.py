@@ -357,6 +357,14 @@ def upload_saves() -> SavedFiles | None:
     return saved
 
 
+def watch_trainer_logs() -> None:
+    """Have a restarted trainer see the logs that the script's set-up opens."""
+    if worker_env.restarts_trainer:
+        from shoal.trainers.logs import watch_logs
+
+        watch_logs()
+
+
 def expand_macros(argument: str) -> str:
     for macro, variable in ARGUMENT_MACROS.items():
         argument = argument.replace(macro, os.environ.get(variable, macro))
@@ -390,6 +398,7 @@ def main(script: str, arguments: list[str]) -> int:
         if worker_env.is_launched:
             arguments = _link.start(worker_env.start_seed, arguments)
             watch_for_trainers()  # The run may have turned out to be elastic.
+            watch_trainer_logs()
             correct_rank_holders()
         # In place, because the fork server's imports may refer to this list.
         sys.argv[:] = [script, *map(expand_macros, arguments)]
