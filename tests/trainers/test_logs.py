@@ -21,14 +21,17 @@ def working_dir(tmp_path, monkeypatch):
 
 
 @contextlib.contextmanager
-def attempt():
-    """Stand for one worker's process."""
-    logs = Logs(Path("run").resolve())
+def watching(logs):
     file_events.add_observer(logs.before_change)
     try:
         yield logs
     finally:
         file_events.remove_observer(logs.before_change)
+
+
+def attempt():
+    """Stand for one worker's process."""
+    return watching(Logs(Path("run").resolve()))
 
 
 def rewind(logs, *marks, end_setup=lambda: None):

@@ -197,9 +197,15 @@ class RunFiles:
             bucket_files.keep(path)
         if peers.rank == 0:
             _note(undone.describe())
+        if not worker_env.bucket_url:
             return
-        for path in cut:  # A former primary's copy must not replace the log that rank 0 continues.
-            bucket_files.note_copy(path, path)
+        for path in cut:
+            if (
+                peers.rank != 0
+            ):  # A former primary's copy must not replace the log that rank 0 continues.
+                bucket_files.note_copy(path, path)
+            elif not path.exists():  # This machine's launcher may never have seen it.
+                bucket_files.delete_later([bucket_files.name_key(path)])
 
 
 def _note(text: str) -> None:

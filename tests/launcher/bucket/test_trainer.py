@@ -17,17 +17,21 @@ from transformers.training_args import OptimizerNames
 import shoal
 from shoal._support import file_events, saved_files
 from shoal._support.bucket import Bucket
+from shoal._support.trainer_progress import trainer_link
 from shoal.errors import UsageError
 from shoal.integrations.hugging_face.checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.shared import file_transfer
 from shoal.integrations.transformers import elastic
 from shoal.launcher.storage.bucket import mirror
 from shoal.testing.threads import ThreadScript
+from shoal.trainers.transformers import files as trainer_files
 from tests.faults.cluster import BucketCluster, send
 from tests.integrations.support import assert_close, die, survivors
 from tests.launcher.bucket import trainer_script
 from tests.launcher.bucket.test_mirror import create_uploader
 from tests.launcher.bucket.trainer_script import BEST_STEP, build
+from tests.trainers.test_files import Rank, launch
+from tests.trainers.test_logs import append, watching
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*pin_memory")]
 
@@ -238,3 +242,44 @@ def test_partial_and_abandoned_checkpoints_leave_the_bucket(
     limit_bucket(Path("out"), limit, ["out/checkpoint-12"], 12)
     assert create_uploader(bucket, run_dir).flush(0) == ""
     assert set(list_checkpoints(bucket, "external-files")) == {f"checkpoint-{n}" for n in steps}
+
+
+def test_a_restarted_trainers_new_machine_continues_from_the_mark(
+    new_machine, memory_url, monkeypatch
+):
+    bucket, events = Bucket(memory_url), []
+    monkeypatch.setattr(trainer_files, "find_run_files", lambda: Rank.local.files)
+    monkeypatch.setattr(trainer_link, "record", lambda kind, **fields: events.append(fields))
+
+    @contextlib.contextmanager
+    def machine(name):
+        run_dir = new_machine(name)
+        yield
+        assert create_uploader(bucket, run_dir).flush(0) == ""
+
+    def first(rank):
+        with watching(Rank.local.files.logs):
+            rank.save_best(2)
+            append("out/log.txt", "1\n2\n")
+            mark = rank.mark()
+            append("out/log.txt", "3\n")
+            append("out/later.txt", "3\n")
+            rank.mark()
+        return mark
+
+    def second(rank):
+        rank.args.save_total_limit = 1
+        assert rank.load_best() == "2"
+        append("out/log.txt", "3\n")
+        rank.state.best_model_checkpoint = None  # Only the bucket's limit removes it.
+        rank.save_best(4)
+
+    with machine("first"):
+        (mark,) = launch(["out"], first)
+    assert bucket.read("external-files/out/later.txt")
+    with machine("second"):
+        launch(["out"], second, mark)
+    assert bucket.read("external-files/out/log.txt")[0] == b"1\n2\n3\n"
+    assert bucket.read("external-files/out/later.txt") is None
+    assert list_checkpoints(bucket, "external-files") == ["checkpoint-4"]
+    assert events[-1] == {"key": "external-files/out/checkpoint-4"}
