@@ -18,6 +18,8 @@ from shoal.trainers.files import RunFiles, Saves
 from shoal.trainers.logs import Logs
 from shoal.trainers.transformers import files as trainer_files
 from shoal.trainers.transformers.files import TrainerFiles
+from tests.whole_result.comparison import compare_exactly
+from tests.whole_result.launch import Program
 
 
 class ThreadPeers:
@@ -49,7 +51,7 @@ class Rank:
     local = threading.local()
 
     def __init__(self, output_dir, peers, saved, **options):
-        run_dir = Path(f"run{peers.rank}").resolve()
+        run_dir = Path(f"run{peers.rank or ''}").resolve()
         self.local.files = RunFiles(run_dir, Logs(run_dir))
         self.peers = peers
         self.args = SimpleNamespace(
@@ -95,7 +97,7 @@ def launch(output_dirs, train, saved=None, **options):
 @pytest.fixture(autouse=True)
 def worker(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("SHOAL_RUN_DIR", str(tmp_path / "run0"))
+    monkeypatch.setenv("SHOAL_RUN_DIR", str(tmp_path / "run"))
     monkeypatch.setattr(trainer_files, "find_run_files", lambda: Rank.local.files)
 
 
@@ -117,7 +119,7 @@ def test_a_save_after_the_mark_is_withdrawn_and_the_best_checkpoint_returns(monk
     assert list_names("out") == ["checkpoint-4"]
     assert launch(["out"], Rank.load_best, mark) == ["2"]
     assert list_names("out") == ["checkpoint-2"]
-    assert len(list(Path("run0/other_versions").glob("*/out/checkpoint-4/*"))) == 2
+    assert len(list(Path("run/other_versions").glob("*/out/checkpoint-4/*"))) == 2
     assert len(notes) == 1 and "have gone back with the run" in notes[0]
 
 
@@ -166,7 +168,7 @@ def test_a_shared_disk_gets_no_copy_of_the_best_checkpoint():
 def test_the_best_checkpoint_outlasts_two_primaries_and_reaches_each_rank():
     mark, _ = launch(["a", "b"], save_twice)
     shutil.rmtree("a")
-    shutil.rmtree("run0")
+    shutil.rmtree("run")
     mark, _ = launch(["c", "b"], Rank.mark, mark)
     assert "checkpoint-2" in list_names("c")
     shutil.rmtree("b")
@@ -186,7 +188,7 @@ def test_a_restart_uses_the_first_dated_directory(has_checkpoint, monkeypatch):
 
     @contextlib.contextmanager
     def setting_up(name):
-        created = created_files.CreatedFiles(Path("run0").resolve(), name, [])
+        created = created_files.CreatedFiles(Path("run").resolve(), name, [])
         monkeypatch.setattr(created_files, "_current", created)
         file_events.add_observer(created.before_change)
         try:
@@ -203,3 +205,22 @@ def test_a_restart_uses_the_first_dated_directory(has_checkpoint, monkeypatch):
         )
     assert used == ["out/monday"]
     assert Path("out/tuesday").readlink() == Path("monday")
+
+
+@pytest.mark.release_check
+@pytest.mark.timeout(900)
+def test_kills_in_hooks_and_saves_leave_torchruns_files(tmp_path):
+    (tmp_path / "inputs").mkdir()
+    script = str(Path(__file__).with_name("files_script.py"))
+    kills = ["0:on_train_begin:0", "1:on_save:2", "0:on_step_end:3", "0:rotation:8", "0:on_save:12"]
+    plain, disturbed = (Program([script, *each], tmp_path / "inputs") for each in ([], kills))
+    plain.run(plain.build_torchrun_command(), tmp_path / "torchrun", is_recorded=False)
+    command = disturbed.build_shoal_command("transformers", ["--max-restarts=9"])
+    disturbed.run(command, tmp_path / "shoal", is_recorded=False)
+    assert list_names(tmp_path / "shoal/.kills") == sorted(kills)
+    links = [path for path in (tmp_path / "shoal/out").iterdir() if path.is_symlink()]
+    assert len({link.resolve() for link in links}) == 1
+    ignore = [".kills", *(f"out/{link.name}" for link in links)]
+    comparison = compare_exactly(tmp_path / "torchrun", tmp_path / "shoal", ignore=ignore)
+    assert not comparison.differences, comparison.format_report()
+    assert {"train.log", "saves.txt"} < set(comparison.compared)
