@@ -39,6 +39,8 @@ _EVENT_WRITERS = "tensorboard.summary.writer.event_file_writer"
 # An event is its length in 8 bytes, a checksum, its content and another checksum.
 _EVENT_FRAME_BYTES = 16
 _TAIL_BYTES = 64
+# A search of the whole heap takes tenths of a second, and a new object is usually still young.
+_GENERATIONS = ((0, 1), (None,))
 # Each writes to the next, so this is the order in which to flush them.
 _FILE_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
 
@@ -158,7 +160,7 @@ class Logs:
         self._elsewhere: dict[Path, Extent | None] = {}
         # Files that were opened since the last search for open ones.
         self._opened: set[Path] = set()
-        self._has_new_events = False
+        self._new_event_files = 0
         self._event_writers: weakref.WeakSet[Any] = weakref.WeakSet()
         # A strong reference would keep a file open that the script has dropped.
         self._files: weakref.WeakKeyDictionary[Any, Path] = weakref.WeakKeyDictionary()
@@ -184,7 +186,7 @@ class Logs:
             if is_update or (exists and not path.is_file()):
                 return
             self._opened.add(path)
-            self._has_new_events |= _has_events(path)
+            self._new_event_files += _has_events(path)
             if change.is_append:
                 self._add(path, measure(path))
             elif _has_events(path):
@@ -255,12 +257,29 @@ class Logs:
                 numbers = [n for n, each in writers.items() if os.path.samestat(each, status)]
                 if numbers and (path in self._names or (self._is_output(path) and is_log(path))):
                     paths |= dict.fromkeys(numbers, path)
-        for file in list_instances(_FILE_TYPES) if paths else ():
-            with contextlib.suppress(OSError, ValueError):  # It is closed, or is no file.
-                if (path := paths.get(file.fileno())) is not None:
-                    self._files[file] = path
+        missing = set(paths)
+        for generations in _GENERATIONS:
+            for file in list_instances(_FILE_TYPES, generations) if missing else ():
+                with contextlib.suppress(OSError, ValueError):  # It is closed, or is no file.
+                    if (path := paths.get(file.fileno())) is not None:
+                        self._files[file] = path
+                        if isinstance(file, io.FileIO):  # Its wrappers are no older.
+                            missing.discard(file.fileno())
         for path in set(paths.values()) - self._names.keys():
             self._add(path, None)
+
+    def _find_event_writers(self) -> None:
+        """TensorBoard's writers keep no file open, but have rows in a queue."""
+        missing, self._new_event_files = self._new_event_files, 0
+        if (module := sys.modules.get(_EVENT_WRITERS)) is None:
+            return
+        for generations in _GENERATIONS:
+            found = list_instances([module.EventFileWriter], generations)
+            new = [writer for writer in found if writer not in self._event_writers]
+            self._event_writers.update(new)
+            missing -= len(new)
+            if missing <= 0:
+                return
 
     def _list_files(self) -> Iterator[tuple[Any, Path]]:
         items = sorted(self._files.items(), key=lambda item: _FILE_TYPES.index(type(item[0])))
@@ -274,9 +293,8 @@ class Logs:
     def flush(self) -> None:
         """Write out the rows that are still in this process's memory, where a kill would lose them."""
         with file_events.unobserved():
-            if self._has_new_events and (module := sys.modules.get(_EVENT_WRITERS)) is not None:
-                self._has_new_events = False
-                self._event_writers.update(list_instances([module.EventFileWriter]))
+            if self._new_event_files:
+                self._find_event_writers()
             for writer in list(self._event_writers):
                 with contextlib.suppress(OSError):  # It is closed.
                     writer.flush()
