@@ -243,6 +243,18 @@ TRAIN_SAMPLER = PrivateNames(
     {"trainer:Trainer": "_get_train_sampler"},
     "If the trainer groups its samples by length, this resize repeats some and skips others.",
 )
+RESTARTED_TRAINER = (
+    PrivateNames(
+        "transformers",
+        {
+            "trainer:Trainer": "_finalize_training _get_grad_norm _globalstep_last_logged "
+            "_init_training_state _load_from_checkpoint _load_optimizer_and_scheduler _save_checkpoint "
+            "_total_loss_scalar _tr_loss _train_batch_size",
+            "trainer:": "skip_first_batches",
+        },
+    ),
+    PrivateNames("accelerate", {"optimizer:AcceleratedOptimizer": "_is_overflow"}),
+)
 TRANSFORMER_BLOCKS = PrivateNames(
     "transformers.modeling_utils",
     {":PreTrainedModel": "_no_split_modules"},

@@ -1,0 +1,593 @@
+"""One call of ``Trainer.train``, with shoal's places around its callbacks.
+
+A restarted training begins as the first did, with the script's weights and at step 0, so that its start hooks
+make the same objects. Only then does it get the checkpoint's weights and marks.
+
+``Trainer`` can only resume at a step's start. A failure in an evaluation, a save or an epoch's end comes after
+the update, and the weights from before that are gone. So the loop *repeats* that step without its passes, its
+update and its hooks, gets the marks at their place, and runs what follows by itself.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import sys
+import tempfile
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+from transformers import trainer as trainer_module
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_utils import get_last_checkpoint
+
+from shoal._support import file_events, private_names
+from shoal._support.trainer_progress import trainer_link
+from shoal._support.worker_env import worker_env
+from shoal._support.worker_thread import set_worker_gpu
+from shoal.errors import UsageError
+from shoal.integrations.shared.attributes import patching
+from shoal.trainers import first_step
+from shoal.trainers.attributes import Attributes, show_path
+from shoal.trainers.collectives import CollectiveWatch
+from shoal.trainers.generators import read_global_generators, write_global_generators
+from shoal.trainers.interrupts import Interrupted
+from shoal.trainers.marks import Mark
+from shoal.trainers.recovery import FRAMEWORK, Place, Point, Recovery, Saved, ScriptRun
+from shoal.trainers.transformers import plan as plans
+from shoal.trainers.transformers import state as states
+from shoal.trainers.transformers.data import TrainingData
+from shoal.trainers.transformers.files import TrainerFiles
+
+_log = logging.getLogger(__name__)
+
+# A peer's connections close at about the same time, but not in one order.
+_PEER_SECONDS = 0.25
+
+_find_run = functools.cache(ScriptRun)
+
+
+def run_training(
+    train: Callable[..., Any],
+    trainer: Any,
+    resume_from_checkpoint: str | bool | None = None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """Call the framework's ``train``. If the ranks change, the process exits instead of returning."""
+    for names in private_names.RESTARTED_TRAINER:
+        names.check()
+    for notify in trainer_link.on_training:
+        notify()
+    if trainer.args.device.type == "cuda":
+        set_worker_gpu(torch.cuda.current_device())
+    run = _find_run()
+    with ExitStack() as stack:
+        with file_events.unobserved():
+            tree = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-")))
+        training = Training(trainer, run, run.open_saved(tree), stack)
+        stack.callback(training.close)
+        checkpoint = training.prepare(resume_from_checkpoint)
+        with training.surviving():
+            return train(trainer, checkpoint, *args, **kwargs)
+
+
+class Training:
+    """One rank's part. What it changes in the trainer is undone when ``stack`` closes."""
+
+    def __init__(self, trainer: Any, run: ScriptRun, saved: Saved | None, stack: ExitStack) -> None:
+        self._trainer = trainer
+        self._run = run
+        self._peers = run.peers
+        self._saved = saved
+        self._stack = stack
+        self._is_sharded = plans.is_sharded(trainer)
+        write = functools.partial(states.write_checkpoint, trainer, is_sharded=self._is_sharded)
+        self._recovery = Recovery(run, write, is_sharded=self._is_sharded)
+        first_size = worker_env.first_size or self._peers.size
+        stored = saved and saved.point.common["plan"]
+        self._plan = plans.make_plan(trainer.args, first_size, self._peers.size, stored)
+
+        # The checkpoint's point, until the loop has come to its place.
+        self._pending: Point | None = None
+        self._is_muted = False
+        self._is_epoch_resumed = False
+        self._expected_losses: dict[str, list[str]] = {}
+        self._epoch = -1
+        self._index = 0  # The finished steps of this epoch.
+        self._ended_index = 0  # Those of the last epoch that has ended.
+        self._common: dict[str, Any] = {}
+        self._digests: list[first_step.Digest] = []
+        self._norm: Any = None
+        self._update: dict[str, Any] = {}
+        self._marks: list[Mark] = []
+        self._watch: CollectiveWatch | None = None
+        self._is_first_step = True
+        self._until_epoch = stack.enter_context(ExitStack())
+        self._until_fetch = stack.enter_context(ExitStack())
+        self._until_update = stack.enter_context(ExitStack())
+        self._files: TrainerFiles
+        self._data: TrainingData
+
+    # Before the loop
+
+    def prepare(self, requested: str | bool | None) -> str | None:
+        """Set the trainer up for this size, and return the checkpoint that it has to resume from."""
+        trainer, saved = self._trainer, self._saved
+        self._fit_to_size()
+        file_states = saved and [mark["files"] for mark in saved.point.marks]
+        is_past = saved is not None and saved.is_past
+        self._files = TrainerFiles(trainer, self._peers, file_states, is_past=is_past)
+        self._stack.callback(self._files.close)
+        self._wrap(trainer.callback_handler, "call_event", self._call_event)
+        self._wrap(trainer.accelerator, "backward", self._backward)
+        self._wrap(trainer, "get_batch_samples", self._fetch)
+        self._wrap(trainer, "training_step", self._run_pass)
+        self._wrap(trainer, "_init_training_state", self._find_position)
+        self._wrap(trainer, "_get_grad_norm", self._keep_norm)
+        self._wrap(trainer, "_save_checkpoint", self._record_save)
+        self._wrap(trainer, "_finalize_training", self._finish)
+        if saved is not None and saved.point.place is not Place.BEGIN:
+            if not self._is_sharded:
+                self._wrap(trainer, "_load_from_checkpoint", self._load_as_at_first)
+            return str(saved.tree / FRAMEWORK)
+        return self._choose_own_checkpoint(requested)
+
+    def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        method = getattr(owner, name)
+        wrapped = functools.update_wrapper(functools.partial(wrapper, method), method)
+        self._stack.enter_context(patching(owner, **{name: wrapped}))
+
+    def _choose_own_checkpoint(self, requested: Any) -> str | None:
+        """The script's ``resume_from_checkpoint`` counts only at the training's first start."""
+        plan = self._plan
+        if self._saved is not None and (plan.checkpoint is None or os.path.isdir(plan.checkpoint)):
+            return plan.checkpoint
+        if requested is True:
+            requested = get_last_checkpoint(self._trainer.args.output_dir) or True
+        if requested and requested is not True and (Path(requested) / TRAINER_STATE_NAME).is_file():
+            plan.state = (Path(requested) / TRAINER_STATE_NAME).read_text()
+        plan.checkpoint = str(requested) if requested else None
+        return requested
+
+    def _load_as_at_first(self, load: Callable[..., None], directory: str, *args: Any) -> None:
+        assert self._saved is not None
+        is_runs = Path(directory).is_relative_to(self._saved.tree)
+        if is_runs and self._plan.checkpoint and os.path.isdir(self._plan.checkpoint):
+            load(self._plan.checkpoint, *args)
+        if not is_runs or states.has_own_files(self._trainer):
+            load(directory, *args)
+
+    def _fit_to_size(self) -> None:
+        trainer, plan, size = self._trainer, self._plan, self._peers.size
+        reason = plans.explain_fixed_size(trainer, has_replicas=worker_env.is_sharded_run)
+        progress = trainer_link.progress
+        progress.batches = plan.batches
+        progress.local_batch = plan.arguments["per_device_train_batch_size"]
+        progress.size_reason = plan.size_reason = plan.size_reason or reason
+        if size == plan.size:
+            return
+        has_trained_so = self._saved is not None and len(self._saved.point.marks) == size
+        if plan.batches % size or (plan.size_reason and not has_trained_so):
+            self._refuse_size(plan.size_reason)
+        arguments = plan.arguments | {"gradient_accumulation_steps": plan.batches // size}
+        self._stack.enter_context(patching(trainer.args, **arguments))
+        self._stack.enter_context(
+            patching(trainer, _train_batch_size=trainer.args.train_batch_size)
+        )
+        self._wrap(trainer, "get_train_dataloader", self._make_first_loader)
+
+    def _refuse_size(self, reason: str) -> NoReturn:
+        trainer_link.progress.size_reason = reason
+        trainer_link.progress.wants_other_size = True
+        self._recovery.exit()
+
+    def _make_first_loader(self, make_loader: Callable[[], Any]) -> Any:
+        args, plan, peers = self._trainer.args, self._plan, self._peers
+        with ExitStack() as stack:
+            if args.train_sampling_strategy == "group_by_length":  # It sorts one rank's step.
+                first = plan.batches // plan.size
+                stack.enter_context(patching(args, gradient_accumulation_steps=first))
+            loader = make_loader()
+        is_even = self._trainer.accelerator.even_batches
+        plans.keep_first_batches(loader, plan, peers.size, peers.rank, is_even=is_even)
+        return loader
+
+    def _find_position(
+        self,
+        create_state: Callable[..., tuple[int, int]],
+        max_steps: int,
+        epoch_steps: int,
+        epochs: int,
+        checkpoint: str | None,
+        *args: Any,
+    ) -> tuple[int, int]:
+        """Return the epoch, and the batches to skip. ``Trainer`` would derive both from its step."""
+        plan, saved = self._plan, self._saved
+        if plan.steps not in (None, (epoch_steps, max_steps)) and self._peers.size != plan.size:
+            self._refuse_size("The trainer's loader has another number of steps at another size.")
+        plan.steps = epoch_steps, max_steps
+        accumulation = self._trainer.args.gradient_accumulation_steps
+        if saved is None or saved.point.place is Place.BEGIN:
+            epoch, batches = create_state(max_steps, epoch_steps, epochs, checkpoint, *args)
+            self._epoch, self._index = epoch - 1, batches // accumulation
+            return epoch, batches
+        if plan.state is not None:
+            with file_events.unobserved():
+                (saved.tree / TRAINER_STATE_NAME).write_text(plan.state)
+        create_state(max_steps, epoch_steps, epochs, plan.state and str(saved.tree), *args)
+        point = self._pending = saved.point
+        epoch, self._index = point.common["position"]
+        if point.place is Place.FINISH:
+            if not self._is_extended(saved, max_steps):
+                return sys.maxsize, 0
+            if self._index >= epoch_steps:
+                epoch, self._index = epoch + 1, 0
+        self._epoch = epoch - 1
+        return epoch, self._index * accumulation
+
+    def _is_extended(self, saved: Saved, max_steps: int) -> bool:
+        """Return whether the training had taken all its steps, and the user now asks for more."""
+        planned = saved.point.common["plan"]["steps"][1]
+        is_complete = saved.point.step - self._run.steps >= planned
+        return is_complete and max_steps > planned and not saved.is_past
+
+    # A failure
+
+    @contextmanager
+    def surviving(self) -> Iterator[None]:
+        """Hand over if the block is interrupted, or fails because another rank has."""
+        recovery = self._recovery
+        # The script may catch its error, and then free the model.
+        save = weakref.WeakMethod(recovery.save_after_failure)
+        trainer_link.on_script_error = lambda: (save() or list)()
+        try:
+            with recovery.interrupts.listening(recovery.hand_over):
+                try:
+                    yield
+                except Interrupted:
+                    recovery.hand_over()
+                except Exception:
+                    self._until_update.close()
+                    time.sleep(_PEER_SECONDS)
+                    if self._peers.has_lost_rank:
+                        recovery.hand_over()
+                    raise
+        except Interrupted:
+            recovery.hand_over()
+        if recovery.interrupts.wants_leave:
+            recovery.exit()
+
+    def close(self) -> None:
+        self._run.trainings += 1
+        self._run.steps += self._trainer.state.global_step
+
+    # The callbacks
+
+    def _call_event(
+        self, call: Callable[..., Any], event: str, args: Any, state: Any, control: Any, **more: Any
+    ) -> Any:
+        self._recovery.interrupts.check()
+        if before := _BEFORE_HOOKS.get(event):
+            before(self)
+        if not self._is_muted:
+            control = call(event, args, state, control, **more)
+        if after := _AFTER_HOOKS.get(event):
+            after(self)
+        return control
+
+    def _begin_training(self) -> None:
+        trainer, progress = self._trainer, trainer_link.progress
+        self._objects = states.find_objects(trainer, is_sharded=self._is_sharded)
+        self._attributes = self._recovery.attributes = Attributes(self._objects)
+        self._data = TrainingData(trainer, states.list_tool_packages(trainer))
+        if plans.has_stream_per_rank(trainer.callback_handler.train_dataloader, self._peers.size):
+            self._keep_size("The stream of the trainer's data divides itself among the ranks.")
+        if self._pending is None:
+            self._files.begin()
+            marks = self._recovery.exchange({"files": self._files.state()})
+            self._reach(Place.BEGIN, marks)
+            self._recovery.save(is_on_all_disks=True)
+        else:
+            self._resume_training(self._pending)
+        if progress.resumed_step < 0:
+            progress.resumed_step = max(self._run.resumed_step, self._count_steps())
+        progress.step = max(progress.resumed_step, self._count_steps())
+        progress.total_steps = self._run.steps + trainer.state.max_steps
+
+    def _begin_epoch(self) -> None:
+        self._epoch += 1
+        self._until_epoch.close()
+        if (point := self._pending) is None:
+            self._data.begin_epoch()
+            return
+        self._files.begin()
+        batches = self._index * self._trainer.args.gradient_accumulation_steps
+        self._data.resume_epoch(self._find_readings(point), batches)
+        enter = self._until_fetch.enter_context
+        enter(patching(self._trainer.args, ignore_data_skip=False))
+        enter(patching(trainer_module, skip_first_batches=lambda loader, _batches: loader))
+
+    def _end_epoch(self) -> None:
+        self._ended_index, self._index = self._index, 0
+
+    def _fetch(self, get: Callable[..., Any], iterator: Iterator[Any], *args: Any) -> Any:
+        def fetch(batches: Iterator[Any]) -> Any:
+            result = get(batches, *args)
+            self._digests = list(map(first_step.digest_batch, result[0]))
+            return result
+
+        if self._pending is None:
+            return self._data.fetch(fetch, iterator)
+        self._until_fetch.close()
+        return self._fetch_again(self._pending, fetch, iterator)
+
+    def _begin_step(self) -> None:
+        if (point := self._pending) is not None:
+            if point.place in (Place.UPDATE, Place.END):
+                return self._begin_repeated_step(point)
+            self._arrive(point)
+        self._common = {"position": (self._epoch, self._index)}
+        self._reach(Place.START, self._exchange())
+        if self._recovery.start_step():
+            self._files.note_checkpoint()
+
+    def _run_pass(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._is_muted:
+            return torch.zeros((), device=self._trainer.args.device)
+        # A sharded model's own collectives reach every loss.
+        if not self._is_first_step or self._plan.size_reason or self._is_sharded:
+            return run(*args, **kwargs)
+        self._watch = watch = CollectiveWatch()
+        try:
+            return run(*args, **kwargs)
+        finally:
+            watch.close()
+
+    def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
+        if self._watch is not None:
+            self._watch.close()
+            if kind := self._watch.find_source(loss):
+                self._keep_size(f"The loss depends on all ranks, through a {kind}.")
+            self._watch = None
+        self._recovery.losses.append(loss.detach())
+        return backward(loss, **kwargs)
+
+    def _keep_size(self, reason: str) -> None:
+        plan, size = self._plan, self._peers.size
+        if size != plan.size and not plan.size_reason:
+            self._warn(
+                f"{reason} So the steps on {size} worker(s) are not those of a world size of "
+                f"{plan.size}. To get those, start a new run with --workers {plan.size}."
+            )
+        trainer_link.progress.size_reason = plan.size_reason = reason
+
+    def _keep_norm(self, get_norm: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """The loop logs the norm from a variable of its own."""
+        if not self._is_muted:
+            self._norm = get_norm(*args, **kwargs)
+        return self._norm
+
+    def _await_update(self) -> None:
+        if self._is_muted:
+            return
+        norm = None if self._norm is None else float(self._norm)
+        losses = [float(loss) for loss in self._recovery.losses]  # This waits for the sums.
+        self._update = {"norm": norm, "losses": losses}
+        self._marks = self._exchange()
+        all_losses = [mark["update"]["losses"] for mark in self._marks]
+        self._report(first_step.compare_losses(self._expected_losses, all_losses))
+        self._expected_losses = {}
+        self._recovery.end_passes(all_losses)
+        if not self._is_sharded:
+            self._until_update.enter_context(self._recovery.interrupts.deferred())
+            self._recovery.forget_point()
+
+    def _note_update(self) -> None:
+        trainer = self._trainer
+        self._is_first_step &= self._is_muted
+        if (point := self._pending) is not None:
+            self._until_update.close()
+            return self._end_repeated_update(point)
+        if self._is_sharded:
+            return
+        rates = states.read_rates(trainer, self._objects)
+        is_skipped = trainer.accelerator.optimizer_step_was_skipped
+        self._common = self._common | {"update": (rates, is_skipped)}
+        # The marks lack the draws of an optimizer that rounds at random.
+        generators = self._marks[self._peers.rank]["generators"]
+        if read_global_generators(trainer.args.device) == generators:
+            self._reach(Place.UPDATE, self._marks)
+        self._until_update.close()
+
+    def _end_step(self) -> None:
+        if (point := self._pending) is not None:
+            self._arrive(point)
+        elif not self._is_sharded:
+            self._reach(Place.END, self._exchange())
+        self._index += 1
+
+    def _record_save(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        with self._files.saving():
+            save(*args, **kwargs)
+
+    def _end_save(self) -> None:
+        self._files.after_save()
+
+    def _finish(self, finalize: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """What follows may replace the weights, and the script's ending has no marks."""
+        self._until_epoch.close()
+        if self._pending is None:
+            position = self._epoch, self._ended_index
+            self._common = {"position": position}
+            self._reach(Place.FINISH, self._exchange())
+            if self._recovery.save(is_on_all_disks=True):
+                self._files.note_checkpoint()
+        else:
+            self._files.begin()
+        self._files.finish()
+        return finalize(*args, **kwargs)
+
+    # Marks
+
+    def _count_steps(self) -> int:
+        return self._run.steps + self._trainer.state.global_step
+
+    def _exchange(self) -> list[Mark]:
+        trainer = self._trainer
+        return self._recovery.exchange(
+            {
+                "generators": read_global_generators(trainer.args.device),
+                "attributes": self._attributes.scan(),
+                "totals": states.read_totals(trainer),
+                "files": self._files.state(),
+                "batches": {"digests": self._digests},
+                "update": self._update,
+                **self._data.readings,
+            }
+        )
+
+    def _reach(self, place: Place, marks: list[Mark]) -> None:
+        common = self._common | {"plan": dict(vars(self._plan))}
+        if place is Place.UPDATE:
+            point = Point(place, self._count_steps() + 1, marks, common)
+            self._recovery.reach(point, states.list_gradients(self._trainer.model))
+            return
+        if not self._is_sharded:
+            common["rates"] = states.read_rates(self._trainer, self._objects)
+        self._recovery.reach(Point(place, self._count_steps(), marks, common))
+
+    # After a restart
+
+    def _find_mark(self, point: Point) -> Mark:
+        """A rank that is new continues as the last one, since rank 0 may have duties of its own."""
+        return point.marks[min(self._peers.rank, len(point.marks) - 1)]
+
+    def _find_readings(self, point: Point) -> Mark:
+        mark = self._find_mark(point)
+        if point.place is not Place.FINISH:
+            return mark
+        return {"epoch": mark.get("epoch", {}) if self._index else {}, "ahead": {}, "fetch": {}}
+
+    def _resume_training(self, point: Point) -> None:
+        assert self._saved is not None
+        trainer = self._trainer
+        if other := self._attributes.list_other_weights(point.frozen):
+            raise UsageError(
+                f"The frozen weight {show_path(other[0])} is not the one that this run has trained with, "
+                "and its checkpoints do not hold it. Load the same base model, in the same precision."
+            )
+        self._say_left(self._restore(point))
+        if point.place is Place.FINISH:
+            trainer.control.should_training_stop = False
+        elif point.place is Place.START and len(point.marks) == self._peers.size:
+            self._expected_losses = self._saved.losses
+        self._until_epoch.enter_context(patching(trainer.args, eval_on_start=False))
+
+    def _restore(self, point: Point) -> dict[str, str]:
+        """Give the script's objects the point's state, and return those that are left as they are."""
+        assert self._saved is not None
+        trainer, peers, mark = self._trainer, self._peers, self._find_mark(point)
+        with file_events.unobserved():
+            tensors = self._saved.load_tensors()
+        left = self._attributes.restore(mark["attributes"], tensors)
+        totals = [each["totals"] for each in point.marks]
+        states.write_totals(trainer, totals, peers.rank, peers.size)
+        if point.place is Place.UPDATE:
+            states.write_rates(trainer, self._objects, point.common["update"][0])
+            states.write_gradients(trainer.model, tensors)
+        else:
+            states.write_rates(trainer, self._objects, point.common.get("rates", b""))
+        write_global_generators(mark["generators"], trainer.args.device)
+        return left
+
+    def _arrive(self, point: Point) -> None:
+        """Restore the point once more at its own place, since the loop and an epoch's hooks have run."""
+        state = self._trainer.state
+        with patching(state, best_model_checkpoint=state.best_model_checkpoint):  # this machine's
+            if point.place is not Place.FINISH:
+                self._restore(point)
+        self._pending = None
+        self._is_muted = False
+
+    def _say_left(self, own: dict[str, str]) -> None:
+        left = {k: v for each in reversed(self._peers.gather(own)) for k, v in each.items()}
+        for owner in sorted(left.keys() - self._plan.said):
+            self._plan.said += (owner,)
+            self._warn(
+                f"A restart cannot restore {owner}, because {left[owner]}. So it continues as "
+                "after the trainer's own resume_from_checkpoint."
+            )
+
+    def _fetch_again(self, point: Point, fetch: Callable[..., Any], iterator: Iterator[Any]) -> Any:
+        data, readings = self._data, self._find_readings(point)
+        batches = self._index * self._trainer.args.gradient_accumulation_steps
+        data.go_past(iterator, readings, batches)
+        result = data.fetch(fetch, iterator)
+        if point.place is Place.FINISH:
+            return result
+        differences = self._compare_batches(point)
+        if differences and data.has_skipped_draws and len(point.marks) == self._peers.size:
+            data.read_again(readings, batches, self._epoch)
+            result = data.fetch(fetch, iterator)
+            differences = self._compare_batches(point)
+        self._report(differences)
+        return result
+
+    def _compare_batches(self, point: Point) -> list[str]:
+        old = [mark["batches"]["digests"] for mark in point.marks]
+        return first_step.compare_batches(old, self._peers.gather(self._digests))
+
+    def _report(self, differences: list[str]) -> None:
+        if differences:
+            assert self._saved is not None
+            point = self._saved.point
+            step = point.step - self._run.steps + (point.place is Place.START)
+            self._warn(
+                f"Step {step} differs from its first attempt after the restart: "
+                f"{'; '.join(differences)}. So the result is not torchrun's. If the script, its data or "
+                "the hardware have not changed, it depends on state that shoal cannot restore."
+            )
+
+    def _warn(self, text: str) -> None:
+        if self._peers.rank == 0:
+            _log.warning("%s", text)
+
+    def _begin_repeated_step(self, point: Point) -> None:
+        trainer = self._trainer
+        self._is_muted = True
+        self._common = point.common
+        self._update = self._find_mark(point)["update"]
+        self._norm = self._update["norm"]
+        trainer.optimizer._is_overflow = point.common["update"][1]
+        enter = self._until_update.enter_context
+        enter(patching(trainer.args, max_grad_norm=0))
+        enter(patching(trainer.optimizer, step=lambda: None))
+
+    def _end_repeated_update(self, point: Point) -> None:
+        scheduled = getattr(self._trainer.lr_scheduler, "optimizer", self._trainer.optimizer)
+        scheduled._opt_called = True  # or the scheduler warns that it steps first
+        if point.place is Place.UPDATE:
+            self._arrive(point)
+        else:  # The loop logs the rate from a variable of its own.
+            states.write_rates(self._trainer, self._objects, point.common["update"][0])
+
+
+_BEFORE_HOOKS: dict[str, Callable[[Training], None]] = {
+    "on_step_begin": Training._begin_step,
+    "on_optimizer_step": Training._note_update,
+}
+_AFTER_HOOKS: dict[str, Callable[[Training], None]] = {
+    "on_train_begin": Training._begin_training,
+    "on_epoch_begin": Training._begin_epoch,
+    "on_pre_optimizer_step": Training._await_update,
+    "on_step_end": Training._end_step,
+    "on_save": Training._end_save,
+    "on_epoch_end": Training._end_epoch,
+}
