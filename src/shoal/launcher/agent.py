@@ -566,7 +566,7 @@ class NodeAgent:
             return True
         self.needs_workers |= self.has_given_up
         has_postponed = self._exits.postponed > 0 and not self.link.awaits_result
-        if self.needs_workers or self._exits.unreported or has_postponed:
+        if self.needs_workers or self._exits.unreported or self._exits.restarting or has_postponed:
             return False
         is_known = not self.is_standby and self.link.orders["exit_code"] is not None
         is_waiting = self.link.awaits_result or self._held > 0
@@ -879,7 +879,9 @@ class NodeAgent:
                 is_moved = reply.get("rejoin") and code != DIVERGED
                 if is_moved and not (self.is_stopping or self._devices.find_exclusion(name)):
                     self._replace_worker()
-        if self._exits.restarting and not (self.processes or self._exits.unreported):
+        awaits_successor = self.is_standby and self.link.is_leaving  # which starts them again
+        is_due = not (self.processes or self._exits.unreported or awaits_successor)
+        if self._exits.restarting and is_due:
             count = len(self._exits.restarting)
             self._exits.restarting.clear()
             if not self.is_stopping:

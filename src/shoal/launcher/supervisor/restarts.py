@@ -478,7 +478,8 @@ class RestartCoordinator:
         if culprit is not None or self._is_stalled:
             has_stepped = self.modes.attempt.has_stepped
             ending = Ending.FAILED_AFTER_STEP if has_stepped else Ending.FAILED_WITHOUT_STEP
-            self.outputs.note("The ranks hung." if culprit is None else _describe_exit(culprit))
+            if culprit is None or culprit.killed != "script":  # That exit has been announced.
+                self.outputs.note("The ranks hung." if culprit is None else _describe_exit(culprit))
         # The refusal of a trainer's run becomes the run's last message.
         is_refusal = self.modes.restarts_trainer and culprit and culprit.code == USER_ERROR
         if error and not (is_refusal or self.outputs.console.has_shown(error)):
