@@ -96,7 +96,7 @@ class FileChangeRecorder:
             self._on_event(event, arguments)
 
     def before_change(self, change: Change) -> None:
-        action, target, source = change
+        action, target, source = change.action, change.path, change.source
         if source is None:
             self._keep(target, is_write=action not in (Action.CREATE, Action.REMOVE))
         elif action is Action.RENAME:

@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
+from shoal._support.file_events import unobserved
 from shoal._support.journal import encode, read
 from shoal._support.worker_env import worker_env
 
@@ -82,7 +83,8 @@ class TraceWriter:
         self.has_started = False
         self.is_training_over: Callable[[], bool] = lambda: False
         self.has_skipped_to_end: Callable[[], bool] = lambda: False
-        self._file = (self.directory / "trace" / f"{self.worker}.jsonl").open("ab", buffering=0)
+        with unobserved():  # A restart would cut it back like a log of the script's.
+            self._file = (self.directory / "trace" / f"{self.worker}.jsonl").open("ab", buffering=0)
 
     def write(self, kind: str, **fields: Any) -> None:
         self._file.write(encode({"kind": kind, "worker": self.worker, **fields}).encode() + b"\n")
