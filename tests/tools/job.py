@@ -102,7 +102,8 @@ class Job:
         """Return the step, digest, rate and world size of each batch that has reached the weights."""
         return list(map(json.loads, (self.control / "trained.jsonl").read_text().splitlines()))
 
-    def resize(self, workers):
+    def resize(self, workers, exit_code=0):
+        """Return what the command has printed."""
         enter = [
             "nsenter",
             f"--target={self.process.pid}",
@@ -111,7 +112,9 @@ class Job:
             "--preserve-credentials",
         ]
         command = [self._python, "-m", "shoal", "resize", self.run_dir, str(workers)]
-        subprocess.run([*enter, *command], check=True)
+        done = subprocess.run([*enter, *command], capture_output=True, text=True)
+        assert done.returncode == exit_code, done.stderr
+        return done.stdout + done.stderr
 
     def kill(self):
         if self.process is not None:

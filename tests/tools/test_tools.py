@@ -13,7 +13,9 @@ from tests.whole_result.comparison import compare_exactly
 pytestmark = [pytest.mark.tools, pytest.mark.timeout(3000)]
 
 WARNING = re.compile(r"shoal (warning|error)|src/shoal/\S+\.py:\d+: ")
-NO_RESULTS = ("control", "run", "cache", "output.txt")
+# ms-swift plots every figure of its log, and these are times.
+TIME_PLOTS = ("out/*/images/*_runtime.png", "out/*/images/*_per_second.png")
+NO_RESULTS = ("control", "run", "cache", "output.txt", *TIME_PLOTS)
 # An epoch has 10 steps. The tools evaluate and save after every eighth, or after each epoch.
 KILLS = ((5, 0), (16, 1))
 STOP_STEP = 23
@@ -60,6 +62,16 @@ def shrink_and_grow(job, most_workers=4):
     job.wait()
 
 
+def ask_for_refused_shrink(job):
+    job.hold_all_steps()
+    job.start("--adapt", "transformers", "--workers", "2")
+    job.advance_to(5)
+    job.wait_until(lambda: "can only train on 2 workers" in job.output, "the note on its size")
+    assert "Cannot resize to 1 worker" in job.resize(1, exit_code=2)
+    job.release_all_steps()
+    job.wait()
+
+
 def assert_same_files(job, reference):
     comparison = compare_exactly(reference.directory, job.directory, ignore=NO_RESULTS)
     faults = [each for each in comparison.differences if GRPO_DURATION not in each.keys]
@@ -98,7 +110,10 @@ def test_two_kills_and_a_resume_leave_torchruns_files(job, reference):
 
 
 def test_a_shrink_and_a_growth_keep_each_steps_samples_and_rate(tool, job, reference):
-    shrink_and_grow(job)
+    if tool.keeps_size:
+        ask_for_refused_shrink(job)
+    else:
+        shrink_and_grow(job)
     assert list_steps(job) == list_steps(reference)
-    assert {row["size"] for row in job.list_trained()} == {1, 2, 4}
+    assert {row["size"] for row in job.list_trained()} == ({2} if tool.keeps_size else {1, 2, 4})
     assert list_warnings(job) == []

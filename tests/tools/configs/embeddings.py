@@ -9,6 +9,14 @@ from sentence_transformers import (
 from sentence_transformers.sentence_transformer.evaluation import TripletEvaluator
 from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
 
+
+class Trainer(SentenceTransformerTrainer):
+    def _save(self, *args, **kwargs):
+        """transformers 5.27 calls this on every rank. They would race for the files, also under torchrun."""
+        if self.args.should_save:
+            super()._save(*args, **kwargs)
+
+
 model = SentenceTransformer("encoder", device="cpu")
 data = load_dataset("data/dpo")
 test = data["test"].to_dict()
@@ -32,7 +40,7 @@ args = SentenceTransformerTrainingArguments(
     logging_steps=4,
     ddp_find_unused_parameters=True,  # The pooler has no gradient.
 )
-trainer = SentenceTransformerTrainer(
+trainer = Trainer(
     model=model,
     args=args,
     train_dataset=data["train"],

@@ -9,6 +9,7 @@ import zlib
 from pathlib import Path
 from types import ModuleType
 
+from shoal._support.file_events import unobserved
 from shoal._support.import_watch import after_import
 
 runpy.run_path(str(Path(__file__).parents[2] / "startup" / "sitecustomize.py"), run_name=__name__)
@@ -66,7 +67,8 @@ def record_batches(module):
         return training_step(trainer, model, inputs, *args, **kwargs)
 
     def write_and_end(callback, args, state, control, **kwargs):
-        with (CONTROL / "trained.jsonl").open("a") as file:
+        # shoal would take the file for a log, and cut out a step that is repeated.
+        with unobserved(), (CONTROL / "trained.jsonl").open("a") as file:
             file.write(
                 "".join(json.dumps({"step": state.global_step, **row}) + "\n" for row in rows)
             )
