@@ -285,6 +285,7 @@ class Attributes:
             items = itertools.chain.from_iterable(found[number] for number in sorted(found))
             _restore_items(self._objects.nodes[path], items)
         self._restore_shared({p: t for p, t in shared.items() if p in self._shared}, left)
+        self.scan()  # Otherwise a value that returns to its first one would seem not to have changed.
         return left
 
     def _restore_shared(self, values: dict[str, Tensor], left: Mapping[str, str]) -> None:

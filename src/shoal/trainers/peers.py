@@ -7,6 +7,7 @@ import pickle
 import secrets
 import shutil
 import struct
+import time
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,8 @@ _LIMIT = timedelta(days=7)
 _FIRST_BYTES = 1 << 11
 _LENGTH = struct.Struct("<Q")
 _PIECE_BYTES = 1 << 24
+# A process's connections close one after the other.
+_CLOSE_SECONDS = 0.5
 
 
 class Peers:
@@ -65,9 +68,10 @@ class Peers:
     def is_first_on_disk(self) -> bool:
         return self.disks[self.rank] == self.rank
 
-    @property
     def has_lost_rank(self) -> bool:
-        """Whether another rank's process has ended. A machine that vanishes does not show here."""
+        """Return whether another rank's process has ended. A machine that vanishes does not show here."""
+        if self._connections and not any_closed(self._connections):
+            time.sleep(_CLOSE_SECONDS)
         return any_closed(self._connections)
 
     def gather[T](self, value: T) -> list[T]:

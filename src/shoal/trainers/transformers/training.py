@@ -15,7 +15,6 @@ import logging
 import os
 import sys
 import tempfile
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -46,9 +45,6 @@ from shoal.trainers.transformers.data import TrainingData
 from shoal.trainers.transformers.files import TrainerFiles
 
 _log = logging.getLogger(__name__)
-
-# A peer's connections close at about the same time, but not in one order.
-_PEER_SECONDS = 0.25
 
 _find_run = functools.cache(ScriptRun)
 
@@ -247,22 +243,20 @@ class Training:
         # The script may catch its error, and then free the model.
         save = weakref.WeakMethod(recovery.save_after_failure)
         trainer_link.on_script_error = lambda: (save() or list)()
-        try:
-            with recovery.interrupts.listening(recovery.hand_over):
+        with recovery.interrupts.listening(recovery.hand_over):
+            try:
                 try:
                     yield
-                except Interrupted:
-                    recovery.hand_over()
                 except Exception:
                     self._until_update.close()
-                    time.sleep(_PEER_SECONDS)
-                    if self._peers.has_lost_rank:
+                    if self._peers.has_lost_rank():
                         recovery.hand_over()
                     raise
-        except Interrupted:
-            recovery.hand_over()
-        if recovery.interrupts.wants_leave:
-            recovery.exit()
+                recovery.interrupts.check()
+            except Interrupted:
+                recovery.hand_over()
+            if recovery.interrupts.wants_leave:
+                recovery.exit()
 
     def close(self) -> None:
         self._run.trainings += 1
