@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -50,14 +51,14 @@ class Rank:
 
     local = threading.local()
 
-    def __init__(self, output_dir, peers, saved, **options):
+    def __init__(self, output_dir, peers, saved, step=0, **options):
         run_dir = Path(f"run{peers.rank or ''}").resolve()
         self.local.files = RunFiles(run_dir, Logs(run_dir))
         self.peers = peers
         self.args = SimpleNamespace(
             output_dir=output_dir, save_total_limit=None, load_best_model_at_end=True
         )
-        self.state = SimpleNamespace(global_step=0, best_model_checkpoint=None, best_metric=None)
+        self.state = SimpleNamespace(global_step=step, best_model_checkpoint=None, best_metric=None)
         self.callback_handler = SimpleNamespace(callbacks=[])
         self.files = TrainerFiles(self, peers, saved, **options)
         self.files.begin()
@@ -121,6 +122,27 @@ def test_a_save_after_the_mark_is_withdrawn_and_the_best_checkpoint_returns(monk
     assert list_names("out") == ["checkpoint-2"]
     assert len(list(Path("run/other_versions").glob("*/out/checkpoint-4/*"))) == 2
     assert len(notes) == 1 and "have gone back with the run" in notes[0]
+
+
+def test_a_save_that_follows_again_at_once_is_not_kept(monkeypatch):
+    notes = []
+    monkeypatch.setattr(trainer_link, "record", lambda _kind, text: notes.append(text))
+    (mark,) = launch(["out"], save_twice)
+    launch(["out"], Rank.mark, mark, step=4)
+    assert list_names("out") == ["checkpoint-2"]
+    assert not notes and not Path("run/other_versions").exists()
+
+
+def test_a_directory_that_the_later_rank_has_created_is_withdrawn():
+    (output_dir := Path("out")).mkdir()
+    early, late = Saves(Path("saves").resolve()), Saves(Path("saves").resolve())
+    with early.recording(output_dir):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(late.recording(output_dir)(os.mkdir), "out/checkpoint-2").result()
+        Path("out/checkpoint-2/model").touch()
+    early.go_back(0)
+    early.undo_later(Path("later"))
+    assert list_names("out") == [] and list_names("later/out/checkpoint-2") == ["model"]
 
 
 def test_a_past_training_leaves_the_saves_alone():

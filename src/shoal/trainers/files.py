@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -154,10 +155,16 @@ class RunFiles:
                 action()
         peers.gather(None)
 
-    def begin(self, peers: Peers, saved: list[dict[str, Any]] | None, step: int) -> None:
+    def begin(
+        self, peers: Peers, saved: list[dict[str, Any]] | None, step: int, step_save: Path
+    ) -> None:
         """End the set-up, and take the files back to ``saved``, or to the run's start. Collective.
 
         Only a process's first call does that. If a rank dies here, the next attempt repeats all of it.
+
+        Args:
+            step: The mark's.
+            step_save: The directory in which the framework saves that step.
         """
         if self._has_begun:
             return
@@ -172,7 +179,7 @@ class RunFiles:
             self._follow_role(peers, rewind, step)
             end_setup()
             peers.gather(None)
-            self.take_turns(peers, lambda: self._go_back(rewind, peers))
+            self.take_turns(peers, lambda: self._go_back(rewind, peers, step_save))
         if peers.rank == 0:
             self.logs.inherit(marks)
             self._is_primary = True
@@ -188,14 +195,15 @@ class RunFiles:
                 if any(measure(path, size_bytes) is None for path, size_bytes in lengths):
                     _note(describe_lost_rows(list_continued_files(saved), step))
 
-    def _go_back(self, rewind: Rewind, peers: Peers) -> None:
+    def _go_back(self, rewind: Rewind, peers: Peers, step_save: Path) -> None:
         with unobserved():
             other_versions = name_rewind(self._run_dir)
-            cut = rewind.apply(other_versions)
             undone = self.saves.undo_later(other_versions)
+            is_repeated = _discard_repeated(undone, step_save.resolve())
+            cut = rewind.apply(other_versions)
         for path in undone.restored:
             bucket_files.keep(path)
-        if peers.rank == 0:
+        if peers.rank == 0 and not is_repeated:
             _note(undone.describe())
         if not worker_env.bucket_url:
             return
@@ -206,6 +214,17 @@ class RunFiles:
                 bucket_files.note_copy(path, path)
             elif not path.exists():  # This machine's launcher may never have seen it.
                 bucket_files.delete_later([bucket_files.name_key(path)])
+
+
+def _discard_repeated(undone: Undone, step_save: Path) -> bool:
+    """If only the save of the mark's own step was undone, delete it, since it follows again at once."""
+    if undone.failed or not all(path.is_relative_to(step_save) for path in undone.withdrawn):
+        return False
+    for place in undone.places:
+        shutil.rmtree(place, ignore_errors=True)
+        with suppress(OSError):  # It has other versions.
+            place.parent.rmdir()
+    return True
 
 
 def _note(text: str) -> None:

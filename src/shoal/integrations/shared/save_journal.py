@@ -220,7 +220,9 @@ class SaveJournal:
     def undo(self, saves: list[Moment], other_versions: Path) -> Undone:
         """Return the files to their state before ``saves``, except those that something else has rewritten."""
         rows = self.list_changes(saves)
-        changes = {path: row for path, row in rows.items() if self._is_own(row)}
+        # A directory moves before its files, also if another rank's journal has it.
+        outermost_first = sorted(rows.items(), key=lambda item: len(item[0].parts))
+        changes = {path: row for path, row in outermost_first if self._is_own(row)}
         undone = Undone(failed=[path for path in rows if path not in changes])
         versions = {path: _read_version(path) for path, row in changes.items() if row.version}
         foreign = {p for p, now in versions.items() if now not in (None, changes[p].version)}

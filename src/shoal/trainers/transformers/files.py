@@ -74,6 +74,10 @@ class TrainerFiles:
     def _output_dir(self) -> Path:
         return Path(self._trainer.args.output_dir)
 
+    @property
+    def _step_save(self) -> Path:
+        return self._output_dir / f"{PREFIX_CHECKPOINT_DIR}-{self._trainer.state.global_step}"
+
     def _follow_first_attempt(self) -> None:
         saved = self._saved and [state["directories"] for state in self._saved]
         first = self._files.repeat_choice(self._peers, self._directories.state_dict(), saved)
@@ -92,7 +96,8 @@ class TrainerFiles:
         # TensorBoard's callback chooses its directory in `on_train_begin`.
         self._directories_state = self._directories.state_dict()
         if not self._is_past:
-            self._files.begin(self._peers, self._saved, self._trainer.state.global_step)
+            step = self._trainer.state.global_step
+            self._files.begin(self._peers, self._saved, step, self._step_save)
         if (checkpoint := self._use_best()) is None or self._is_past:
             return
         self._share(checkpoint)
@@ -124,8 +129,7 @@ class TrainerFiles:
         if self._peers.is_first_on_disk:
             self._files.saves.release_replaced()
         if self._peers.rank == 0:
-            step = self._trainer.state.global_step
-            self._limit_bucket(str(self._output_dir / f"{PREFIX_CHECKPOINT_DIR}-{step}"))
+            self._limit_bucket(str(self._step_save))
 
     def note_checkpoint(self) -> None:
         """Say that shoal has written a checkpoint of the last mark."""
@@ -169,8 +173,7 @@ class TrainerFiles:
         name = str(Path(path).relative_to(self._output_dir))
         if self._best is not None and self._best.name == name:
             return list(self._best)
-        is_new = Path(name).name == f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
-        metric = state.best_metric if is_new else None
+        metric = state.best_metric if Path(name).name == self._step_save.name else None
         return [name, None if metric is None else float(metric)]
 
     def _locate(self, best: _Best) -> BestCheckpoint:
