@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from shoal._support.tensors import byte_view, is_dense
 from shoal._support.trees import checksum
 
 _SAMPLED_VALUES = 1 << 12
-_TOKENS = " tokens"
+_VALUES_PER_SAMPLE = 16
+_SUM = " sum"
 # Some kernels of a GPU add in an order that varies.
 _LOSS_TOLERANCE = 1e-5
 
 Digest = dict[str, int]
-"""A checksum of each field of a batch."""
+"""A checksum of each field of a batch, and a sum over its samples."""
 
 
 def digest_batch(batch: Any) -> Digest:
     fields = batch if isinstance(batch, Mapping) else {"": batch}
     digest = {str(name): checksum(tree_map_only(Tensor, _thin, v)) for name, v in fields.items()}
-    sums = [_add_tokens(fields, name) for name in fields if str(name).endswith("input_ids")]
-    return digest | ({_TOKENS: sum(sums)} if sums else {})
+    return digest | {_SUM: _add_samples(fields)}
 
 
 def _thin(tensor: Tensor) -> Tensor:
@@ -35,14 +35,21 @@ def _thin(tensor: Tensor) -> Tensor:
     return tensor.view(-1)[:: tensor.numel() // _SAMPLED_VALUES | 1]
 
 
-def _add_tokens(fields: Mapping[Any, Any], name: str) -> int:
+def _add_samples(fields: Mapping[Any, Any]) -> int:
     """Return a sum that depends neither on the padding, nor on how the samples are divided."""
-    tokens = fields[name]
-    mask = fields.get(name.replace("input_ids", "attention_mask"))
-    if not isinstance(tokens, Tensor):
-        return 0
-    is_padded = isinstance(mask, Tensor) and mask.shape == tokens.shape
-    return int((tokens * (mask != 0) if is_padded else tokens).sum())
+    tensors = {str(n): t for n, t in fields.items() if is_dense(t) and t.dim() and t.numel()}
+    if names := [name for name in tensors if name.endswith("input_ids")]:
+        return sum(_add_tokens(tensors, name) for name in names)
+    starts = (each.reshape(len(each), -1)[:, :_VALUES_PER_SAMPLE] for each in tensors.values())
+    return sum(int(byte_view(start).sum()) for start in starts)
+
+
+def _add_tokens(tensors: Mapping[str, Tensor], name: str) -> int:
+    tokens = tensors[name]
+    mask = tensors.get(name.replace("input_ids", "attention_mask"))
+    if mask is not None and mask.shape == tokens.shape:
+        tokens = tokens * (mask != 0)
+    return int(tokens.sum())
 
 
 def compare_batches(old: Sequence[Sequence[Digest]], new: Sequence[Sequence[Digest]]) -> list[str]:
@@ -56,17 +63,14 @@ def compare_batches(old: Sequence[Sequence[Digest]], new: Sequence[Sequence[Dige
         elif list(before) != list(now):
             pairs = zip(before, now, strict=True)
             names = {n for a, b in pairs for n in a.keys() | b.keys() if a.get(n) != b.get(n)}
-            fields = ", ".join(sorted(names - {"", _TOKENS}))
+            fields = ", ".join(sorted(names - {"", _SUM}))
             differences.append(f"rank {rank} has other batches" + f" ({fields})" * bool(fields))
     return differences
 
 
 def _have_same_samples(old: Sequence[Sequence[Digest]], new: Sequence[Sequence[Digest]]) -> bool:
-    steps = [[batch for batches in ranks for batch in batches] for ranks in (old, new)]
-    if all(_TOKENS in batch for step in steps for batch in step):
-        return len({sum(batch[_TOKENS] for batch in step) for step in steps}) == 1
-    before, now = (Counter(frozenset(batch.items()) for batch in step) for step in steps)
-    return before == now
+    sums = {sum(batch[_SUM] for batches in ranks for batch in batches) for ranks in (old, new)}
+    return len(sums) == 1
 
 
 def compare_losses(old: Mapping[str, Sequence[str]], new: Sequence[Sequence[float]]) -> list[str]:

@@ -1,0 +1,1 @@
+from tests.integrations.conftest import run, server  # noqa: F401

@@ -1,0 +1,201 @@
+"""The three promises of ``--adapt transformers``, against the same script without the adapter."""
+
+import json
+import re
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+from torch.testing import assert_close
+
+from tests.whole_result.comparison import compare_exactly
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+LIBRARIES = ["transformers.trainer"]
+SCRIPT = str(Path(__file__).with_name("script.py"))
+# An epoch has 4 steps, and ends with an evaluation and a save. Each kill is followed by its restart's step.
+HOOKS = {
+    "on_train_begin 0": None,
+    "on_prediction_step 0": 0,
+    "on_step_begin 1": 1,
+    "on_substep_end 2": 2,
+    "on_pre_optimizer_step 3": 3,
+    "on_prediction_step 4": 4,
+    "on_optimizer_step 4": 5,
+    "on_log 6": 6,
+    "on_step_end 7": 7,
+    "on_evaluate 8": 8,
+    "on_step_begin 8": 8,
+    "save 12": 12,
+    "on_save 12": 12,
+    "on_epoch_end 12": 12,
+    "on_epoch_begin 12": 12,
+    "on_train_end 16": 16,
+    "ending 16": 16,
+}
+
+
+class Job:
+    """The script in the folder ``job``. In ``ddp`` it runs without the adapter, as under torchrun."""
+
+    def __init__(self, run, directory, options="", workers=2):
+        self._run = run
+        self._script = SCRIPT, *options.split()
+        self.reference, self.directory = directory / "ddp", directory / "job"
+        self.directory.mkdir()
+        if workers:
+            run("ddp", "--run-dir", "run", "--workers", str(workers), *self._script)
+
+    def launch(self, *plan, workers="2", options=(), **expected):
+        (self.directory / ".plan").write_text("\n".join(plan))
+        resume = ["--resume"] if (self.directory / "run").exists() else []
+        start = "--adapt", "transformers", "--run-dir", "run", "--workers", workers, *options
+        output = self._run("job", *resume, *start, *self._script, **expected)
+        assert all((self.directory / f".done {line}").exists() for line in plan), output
+        return output
+
+    def compare(self):
+        ignored = ["run", "run/*", "output.txt", ".*"]
+        comparison = compare_exactly(self.reference, self.directory, ignore=ignored)
+        assert {"events.csv", "out/notes-1.json"} <= set(comparison.compared)
+        return comparison
+
+    def assert_is_undisturbed(self):
+        comparison = self.compare()
+        assert not comparison.differences, comparison.format_report()
+
+    def assert_has_same_steps(self):
+        expected, actual = map(read_steps, (self.reference, self.directory))
+        assert actual == expected and len(expected) >= 16
+
+
+def read_steps(directory):
+    """Return each step's rates and samples. A step that was tried twice adds nothing to them."""
+    steps = defaultdict(lambda: (set(), set()))
+    for step, rate, numbers in map(json.loads, (directory / ".samples").read_text().splitlines()):
+        steps[step][0].add(rate)
+        steps[step][1].update(numbers)
+    return dict(steps)
+
+
+def list_resumed_steps(output):
+    return [int(step) for step in re.findall(r"Resumed from step (\d+)", output)]
+
+
+def list_restarts(directory):
+    events = map(json.loads, (directory / "run/events.jsonl").read_text().splitlines())
+    return [event for event in events if event["kind"] == "attempt_end"]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.ci_cases("0")
+def test_a_kill_in_each_hook_loses_no_finished_step_and_changes_no_file(run, tmp_path, rank):
+    job = Job(run, tmp_path, "norm")
+    output = job.launch(*(f"kill {rank} {place}" for place in HOOKS))
+    job.assert_is_undisturbed()
+    assert list_resumed_steps(output) == [step for step in HOOKS.values() if step]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "noise layer",
+        "noise single",
+        "noise processes",
+        "stream noise",
+        "grouped",
+        "overflow",
+        "average",
+        "twice",
+    ],
+)
+@pytest.mark.ci_cases("noise layer")
+def test_kills_and_a_stop_change_no_file(run, tmp_path, options):
+    job = Job(run, tmp_path, options)
+    plan = "kill 1 on_optimizer_step 0", "kill 0 on_substep_end 5", "kill 1 on_evaluate 8"
+    job.launch(*plan, "stop 0 on_step_end 11", exit_code=75)
+    assert list_resumed_steps(job.launch("kill 0 on_step_begin 14")) == [11, 14]
+    job.assert_is_undisturbed()
+
+
+@pytest.mark.release_check
+def test_a_single_worker_keeps_its_last_step_when_its_script_raises(run, tmp_path):
+    job = Job(run, tmp_path, workers=1)
+    output = job.launch("raise 0 on_substep_end 6", "kill 0 on_substep_end 13", workers="1")
+    assert list_resumed_steps(output) == [6, 6]
+    comparison = compare_exactly(job.reference, job.directory, ignore=["run*", "output.txt", ".*"])
+    assert not comparison.differences, comparison.format_report()
+
+
+@pytest.mark.parametrize("options", ["steady", "steady grouped", "steady stream"])
+@pytest.mark.ci_cases("steady")
+def test_each_step_has_the_same_samples_and_rate_at_other_sizes(run, tmp_path, options):
+    job = Job(run, tmp_path, options)
+    plan = "resize=1 0 on_step_end 2", "resize=4 0 on_step_end 7", "resize=2 0 on_step_end 13"
+    job.launch(*plan)
+    assert [attempt["workers"] for attempt in list_restarts(job.directory)] == [2, 1, 4, 2]
+    job.assert_has_same_steps()
+    assert_close(
+        *(load_file(d / "out/only/model.safetensors") for d in (job.directory, job.reference))
+    )
+
+
+@pytest.mark.release_check
+def test_the_run_takes_the_largest_size_that_divides_its_batch(run, tmp_path):
+    job = Job(run, tmp_path, "steady")
+    job.launch("stop 0 on_step_end 5", exit_code=75)
+    assert "stay idle" in job.launch(workers="3")
+    job.assert_is_undisturbed()
+
+
+@pytest.mark.release_check
+def test_a_loss_that_gathers_keeps_its_size(run, tmp_path):
+    job = Job(run, tmp_path, "gather")
+    assert "through a gather" in job.launch("stop 0 on_step_end 5", exit_code=75)
+    output = job.launch(workers="1", options=["--patience", "1"], exit_code=75)
+    assert "through a gather" in output
+    job.launch()
+    job.assert_is_undisturbed()
+
+
+@pytest.mark.release_check
+def test_a_restart_names_the_rank_whose_loss_differs(run, tmp_path):
+    job = Job(run, tmp_path, "native")
+    job.launch("stop 0 on_step_end 5", exit_code=75)
+    output = job.launch(warnings=1)
+    assert re.search(r"Step 6 differs .* rank 0 has a loss of .*; rank 1 has a loss of", output)
+    assert job.compare().differences
+
+
+@pytest.mark.release_check
+def test_a_flag_does_not_arrive_without_its_hook(run, tmp_path):
+    job = Job(run, tmp_path, "hook")
+    output = job.launch("kill 1 on_step_begin 5", "kill 0 on_step_begin 9", warnings=2)
+    assert "cannot restore model, because model.head._forward_hooks" in output
+    assert "cannot restore Changes, because Changes.has_hook" in output
+    job.assert_is_undisturbed()
+
+
+@pytest.mark.release_check
+def test_a_frozen_base_is_not_stored_and_must_stay_the_same(run, tmp_path):
+    job = Job(run, tmp_path, "frozen")
+    job.launch("kill 0 on_step_begin 2", "stop 0 on_step_end 5", exit_code=75)
+    (job.directory / ".other base").touch()
+    assert "frozen weight model.base.weight" in job.launch(exit_code=2)
+    (job.directory / ".other base").unlink()
+    job.launch()
+    job.assert_is_undisturbed()
+    sizes = [file.stat().st_size for file in job.directory.glob("run/checkpoints/step-*/*")]
+    assert sizes and max(sizes) < 2**13 * 4 * 4
+
+
+@pytest.mark.release_check
+def test_a_finished_run_trains_on_with_more_epochs(run, tmp_path):
+    job = Job(run, tmp_path, "steady")
+    (job.directory / ".epochs").write_text("2")
+    job.launch()
+    (job.directory / ".epochs").unlink()
+    assert list_resumed_steps(job.launch()) == [8]
+    expected, actual = map(read_steps, (job.reference, job.directory))
+    assert [actual[step][1] for step in range(16)] == [expected[step][1] for step in range(16)]
