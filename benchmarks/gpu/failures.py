@@ -10,6 +10,7 @@ import json
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -45,6 +46,10 @@ class Training:
     options: tuple[str, ...]
     workers: int = 1
     has_sync_rule: bool = False
+
+    @property
+    def restarts_ranks(self) -> bool:
+        return "--adapt=transformers" in self.options
 
 
 _LOOP = ("loop.py", "small")
@@ -108,6 +113,8 @@ class DisturbedRun:
         self.job.wait_for_end()
         self._bench.values["warnings"] = self.job.list_warnings()
         summary = json.loads((self.job.directory / "run-0" / "summary.json").read_text())
+        if self._training.restarts_ranks:
+            return self._check_lost_steps(summary)
         # The summary takes a worker that has raised for a survivor that failed.
         raised = sum(kind in ("assertion", "out-of-memory") for kind, _ in self._faults)
         limits = {"restarts_of_survivors": raised, "samples_missed": 0}
@@ -116,6 +123,11 @@ class DisturbedRun:
         if wrong := {name: summary[name] for name in limits if summary[name] > limits[name]}:
             raise RowFailure(f"The summary has {wrong}.")
         self._check_survivors()
+
+    def _check_lost_steps(self, summary: dict[str, Any]) -> None:
+        self._bench.values["lost_steps"] = lost = summary["lost_steps"]
+        if lost is None or lost > len(self._faults):
+            raise RowFailure(f"{len(self._faults)} faults have lost {lost} steps.")
 
     def _follow_fault(self, index: int, kind: str, machine: int) -> float:
         job = self.job

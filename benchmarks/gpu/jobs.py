@@ -88,7 +88,7 @@ class Job:
         self._frozen: list[subprocess.Popen[bytes]] = []
         self.directory.mkdir()
         (self.directory / "plan.json").write_text(json.dumps(plan))
-        (self.directory / "notes.jsonl").touch()
+        (self.directory / ".notes.jsonl").touch()
 
     def start(self, arguments: Sequence[object], **variables: str) -> None:
         """Run Python with these arguments."""
@@ -105,7 +105,7 @@ class Job:
 
     def read_notes(self, key: str) -> list[Note]:
         """Return those of the scripts' notes that have this key."""
-        return [note for note in read(self.directory / "notes.jsonl") if key in note]
+        return [note for note in read(self.directory / ".notes.jsonl") if key in note]
 
     def list_warnings(self) -> list[str]:
         lines = self._find_log(0).read_text(errors="replace").splitlines()

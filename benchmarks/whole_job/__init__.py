@@ -6,6 +6,7 @@ Memory is the peak of the proportional set sizes of all the command's processes.
 
 from __future__ import annotations
 
+import statistics
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -14,7 +15,7 @@ from benchmarks.launch import scratch_directory
 from benchmarks.pairing import alternate, paired
 from benchmarks.whole_job import ported, tool
 
-GROUPS = ("ddp", "fsdp", "malloc", "sft", "kills")
+GROUPS = ("ddp", "fsdp", "malloc", "sft", "kills", "full-kills")
 QUICK_STEPS = 4
 SAVE_INTERVALS = (1, 4, 16)
 UNITS = {
@@ -26,6 +27,7 @@ UNITS = {
     "live": "GB that rank 0 has allocated after a forward pass",
     "files": "GB left on disk",
 }
+_LOST = {"lost": "seconds per kill, beyond torchrun's time without kills and saves"}
 
 Results = Mapping[str, Sequence[Mapping[str, float]]]
 
@@ -44,18 +46,31 @@ def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list
 
 
 def _run_tool(name: str, steps: int, pairs: int) -> list[dict[str, object]]:
+    tuning = tool.FULL if name == "full-kills" else tool.LORA
     with scratch_directory() as inputs:
-        tool.write_inputs(inputs, steps)
+        tool.write_inputs(tuning, inputs, steps)
+        measure = partial(tool.measure, tuning, inputs, steps)
         if name == "sft":
-            results = alternate(["torchrun", "shoal"], pairs, partial(tool.measure, inputs, steps))
+            results = alternate(["torchrun", "shoal"], pairs, measure)
             return _compare(name, results, [key for key in UNITS if key != "live"])
-        measure = partial(tool.measure, inputs, steps, has_kills=True)
-        seconds = {n: measure("torchrun", 0, save_steps=n)["time"] for n in SAVE_INTERVALS}
+        disturbed = partial(measure, has_kills=True)
+        seconds = {n: disturbed("torchrun", 0, save_steps=n)["time"] for n in SAVE_INTERVALS}
         best = min(seconds, key=seconds.__getitem__)
         note = f"torchrun saves every {best} steps. One run of each interval took {seconds}"
         print(note, file=sys.stderr, flush=True)
-        results = alternate(["torchrun", "shoal"], pairs, partial(measure, save_steps=best))
-        return _compare(name, results, ["time"], note)
+        disturbed = partial(disturbed, save_steps=best)
+        if name == "kills":
+            return _compare(
+                name, alternate(["torchrun", "shoal"], pairs, disturbed), ["time"], note
+            )
+        results = alternate(["torchrun", "shoal"], pairs, disturbed)
+        least = statistics.median(measure("torchrun", pair)["time"] for pair in range(pairs))
+        kills = len(tool.KILL_AFTER_SHARES)
+        lost = {
+            side: [each | {"lost": (each["time"] - least) / kills} for each in found]
+            for side, found in results.items()
+        }
+        return _compare(name, lost, ["time", "lost"], note)
 
 
 def _compare(
@@ -65,6 +80,6 @@ def _compare(
     rows = []
     for key in keys:
         ours, theirs = ([result[key] for result in results[side]] for side in ("shoal", peer))
-        row = paired(f"{name}_{key}", UNITS[key], ours, theirs, peer=peer, note=note)
+        row = paired(f"{name}_{key}", (UNITS | _LOST)[key], ours, theirs, peer=peer, note=note)
         rows.append(row.as_dict())
     return rows

@@ -1,4 +1,4 @@
-"""TRL's unedited ``sft`` with LoRA on a Llama of 400 M parameters, with and without kills.
+"""TRL's unedited ``sft`` on a Llama, with and without kills.
 
 After a kill, torchrun restarts both workers from the tool's last checkpoint. shoal has ``--adapt``, and the
 tool saves only at its end.
@@ -10,6 +10,7 @@ import json
 import random
 import re
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +24,28 @@ VOCABULARY = 32_000
 KILL_AFTER_SHARES = (0.27, 0.52, 0.79)
 """Of the steps. A kill comes in the middle of the next one."""
 
+
+@dataclass(frozen=True)
+class Tuning:
+    """The sizes of a Llama, and the tool's options that say what it trains."""
+
+    sizes: dict[str, int]
+    options: tuple[str, ...]
+
+
+LORA = Tuning(
+    {"hidden_size": 1024, "intermediate_size": 2816, "num_hidden_layers": 26}, ("--use_peft",)
+)
+"""400 M parameters."""
+FULL = Tuning({"hidden_size": 384, "intermediate_size": 1024, "num_hidden_layers": 4}, ())
+"""31 M parameters."""
+
 _RESUMING_SCRIPT = Path(__file__).with_name("resuming_sft.py")
 _OFFLINE = ("DO_NOT_TRACK", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE")
 _LOGGED_EPOCH = re.compile(r"'loss'.*'epoch': '?([\d.]+)'?}")
 
 
-def write_inputs(directory: Path, steps: int) -> None:
+def write_inputs(tuning: Tuning, directory: Path, steps: int) -> None:
     """Write a model with random weights, its tokenizer, and the data of one epoch."""
     import torch
     from tokenizers import Tokenizer, models, pre_tokenizers
@@ -43,13 +60,7 @@ def write_inputs(directory: Path, steps: int) -> None:
         directory / "model"
     )
     torch.manual_seed(0)
-    config = LlamaConfig(
-        vocab_size=VOCABULARY,
-        hidden_size=1024,
-        intermediate_size=2816,
-        num_hidden_layers=26,
-        num_attention_heads=16,
-    )
+    config = LlamaConfig(vocab_size=VOCABULARY, num_attention_heads=16, **tuning.sizes)
     LlamaForCausalLM(config).save_pretrained(directory / "model")
     generator = random.Random(0)
     texts = (generator.choices(words, k=SAMPLE_TOKENS - 1) for _ in range(2 * LOCAL_BATCH * steps))
@@ -86,12 +97,19 @@ def _kill_older_worker(launcher: Any) -> None:
 
 
 def measure(
-    inputs: Path, steps: int, side: str, _pair: int, *, has_kills: bool = False, save_steps: int = 0
+    tuning: Tuning,
+    inputs: Path,
+    steps: int,
+    side: str,
+    _pair: int,
+    *,
+    has_kills: bool = False,
+    save_steps: int = 0,
 ) -> dict[str, float]:
     """``save_steps`` applies only to torchrun."""
     arguments = [
         *(f"--model_name_or_path={inputs / 'model'}", f"--dataset_name={inputs / 'data'}"),
-        *("--output_dir=out", "--use_peft", "--use_cpu", "--bf16=false", "--num_train_epochs=1"),
+        *("--output_dir=out", *tuning.options, "--use_cpu", "--bf16=false", "--num_train_epochs=1"),
         *(f"--per_device_train_batch_size={LOCAL_BATCH}", "--gradient_checkpointing=false"),
         *("--ddp_find_unused_parameters=false", "--logging_steps=1", "--disable_tqdm=true"),
     ]
@@ -105,6 +123,7 @@ def measure(
             str(_RESUMING_SCRIPT),
             *arguments,
             f"--save_steps={save_steps}",
+            "--save_total_limit=2",
         ]
     else:
         command = [*TORCHRUN, "-m", "trl.scripts.sft", *arguments]
@@ -117,6 +136,6 @@ def measure(
         result = measure_command(
             command, out, variables, lambda: progress.times, steps, progress.poll
         )
-        if progress.kill_after or not (out / "out/adapter_model.safetensors").exists():
-            raise RuntimeError(f"{side} ended before its kills, or without its adapter. See {out}.")
+        if progress.kill_after or not any(out.glob("out/*.safetensors")):
+            raise RuntimeError(f"{side} ended before its kills, or without its model. See {out}.")
         return result

@@ -11,7 +11,7 @@ from tests.launcher.supervised import is_running
 
 HANG = """
 import json, os, time
-with open("notes.jsonl", "a") as notes:
+with open(".notes.jsonl", "a") as notes:
     print(json.dumps({"pid": os.getpid()}), file=notes)
 time.sleep(600)
 """

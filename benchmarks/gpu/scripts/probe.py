@@ -1,6 +1,6 @@
 """What a training script does for the benchmark at each step: it keeps the time, or fails on purpose.
 
-The benchmark writes ``plan.json`` into the working directory, and reads ``notes.jsonl`` there.
+The benchmark writes ``plan.json`` into the working directory, and reads ``.notes.jsonl`` there.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ def read_plan() -> Plan:
 
 
 def note(**values: object) -> None:
-    with open("notes.jsonl", "a") as file:
+    """The file is hidden, because a restarted trainer's logs go back to its checkpoint."""
+    with open(".notes.jsonl", "a") as file:
         file.write(json.dumps({"pid": os.getpid(), "time": time.time(), **values}) + "\n")
 
 
