@@ -78,6 +78,8 @@ class TrainerCheckpoints:
         own, damaged = None, []
         if peers.is_first_on_disk:
             with self.locked():
+                for tree in self._directory.glob(".step-*.links"):
+                    shutil.rmtree(tree, ignore_errors=True)
                 own, damaged = self._find_intact()
         orders = peers.gather(own)
         if not any(orders):
@@ -111,6 +113,16 @@ class TrainerCheckpoints:
                 raise UsageError(f"{path} needs a newer version of shoal. Upgrade it.")
             return (*described["order"], described["size"]), damaged
         return None, damaged
+
+    @contextmanager
+    def reserving_tree(self, worker: str) -> Iterator[Path]:
+        """Yield a place for :meth:`link_tree`. After an exit in the block, the next start clears it."""
+        tree = self._directory / f".step-{worker}.links"
+        try:
+            yield tree
+        finally:
+            with file_events.unobserved():
+                shutil.rmtree(tree, ignore_errors=True)
 
     def link_tree(self, training: int, tree: Path) -> bool:
         """Fill ``tree`` with links to a training's files in the newest checkpoint. Return whether it has any."""
