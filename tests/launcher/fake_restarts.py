@@ -198,7 +198,7 @@ class FakeRun:
             self.routes.on_join(self._restarting.pop(host), host, versions())
         while (
             self.restarts.allows_starts(self.now)
-            and self.hosts.count("") < registry.size.target_local
+            and self.hosts.count("") < registry.size.expected_local
         ):
             registry.add()
         self.restarts.begin_if_ready(self.now)

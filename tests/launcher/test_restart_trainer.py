@@ -363,6 +363,19 @@ def test_growth_that_the_user_asks_for_does_not_wait(start, is_scripted):
     assert run.sizes == [1, 1, 2]
 
 
+def test_a_new_ray_node_imports_before_the_ranks_stop(start):
+    run = start(1)
+    run.modes.has_node_per_worker = True
+    run.train(1)
+    run.registry.size.reserve(lambda _wanted: 1)
+    run.resize(2)
+    run.registry.size.reserve(lambda wanted: wanted)
+    run.exit()
+    assert (run.hosts, run.signals) == (["", ""], {})
+    run.settle()
+    assert run.sizes == [1, 2]
+
+
 def test_a_join_does_not_interrupt_the_end_of_the_script(start):
     run = start(1)
     run.traits["total_steps"] = 2

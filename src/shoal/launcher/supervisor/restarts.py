@@ -180,6 +180,7 @@ class RestartCoordinator:
         if member in self._ending or not self.modes.attempt.has_no_rank(member.name):
             self._exited.append(member)
         if not member.host:
+            self.outputs.log_path(member.name)  # A refused launch removes the logs that it knows.
             self.outputs.console.finish(member.name, is_ending=True)
         if member.killed is not None or is_expected:
             reason = member.killed or "stopped"
@@ -474,14 +475,16 @@ class RestartCoordinator:
         """Show the cause, and return when to restart. If the run ends instead, return None."""
         has_raised = culprit is not None and (culprit.code or 0) > 0
         error = self._read_error(culprit) if culprit is not None and has_raised else ""
+        # The refusal of a trainer's run becomes the run's last message.
+        is_refusal = self.modes.restarts_trainer and culprit and culprit.code == USER_ERROR
         ending = Ending.FINISHED_WITHOUT_STEP
         if culprit is not None or self._is_stalled:
             has_stepped = self.modes.attempt.has_stepped
             ending = Ending.FAILED_AFTER_STEP if has_stepped else Ending.FAILED_WITHOUT_STEP
-            if culprit is None or culprit.killed != "script":  # That exit has been announced.
-                self.outputs.note("The ranks hung." if culprit is None else _describe_exit(culprit))
-        # The refusal of a trainer's run becomes the run's last message.
-        is_refusal = self.modes.restarts_trainer and culprit and culprit.code == USER_ERROR
+            if culprit is None:
+                self.outputs.note("The ranks hung.")
+            elif not (is_refusal or culprit.killed == "script"):  # The script's kill is announced.
+                self.outputs.note(_describe_exit(culprit))
         if error and not (is_refusal or self.outputs.console.has_shown(error)):
             self.outputs.print(f"Its last output was:\n{error}")
         if self.has_finished_rank and ending is Ending.FAILED_AFTER_STEP:
@@ -491,8 +494,8 @@ class RestartCoordinator:
             return self._handle_failure(culprit, error, now)
         if verdict is Verdict.STOP:
             return self.exits.fail(RESUMABLE, text)
-        if is_refusal and error:
-            self.outputs.print(error)
+        if is_refusal and culprit is not None:
+            self.outputs.print(f"{_describe_exit(culprit)}\n{error}".strip())
         self.outputs.note(text)
         if verdict is Verdict.RETRY and has_raised:
             self._checkpoints.skip_resumed()
@@ -632,8 +635,8 @@ class RestartCoordinator:
         if self.modes.restarts_trainer:
             if self._lacking_since is not None:
                 self._resizes.budget.skip(now - self._lacking_since)
-            if attempt.number:
-                text = f"Restarting all ranks on {count_workers(size)}."
+            if attempt.number or self.config.resume:
+                text = f"Restarting all ranks on {count_workers(size)}." if attempt.number else ""
                 self.outputs.record("restart", number=attempt.number, arguments=[], text=text)
         elif attempt.number or self.config.resume:
             registry.state.ever_committed = True  # An error must not discard the run's directory.
