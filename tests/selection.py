@@ -22,7 +22,7 @@ LONG_PARTS = {
     "long-launcher": ("launcher", "cli"),
     "long-checks": ("check", "examples", "install"),
     "long-recipes": ("recipes", "reproduce"),
-    "long-adapters": ("integrations", "parity", "sharding"),
+    "long-adapters": ("integrations", "parity", "sharding", "trainers"),
     "long-studies": ("study", "simulation"),
 }
 SUITES = (

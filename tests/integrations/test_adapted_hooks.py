@@ -1,4 +1,4 @@
-"""Under ``--adapt``, what a script sees and can save in its hooks, and after training."""
+"""Under ``--adapt lightning``, what a script sees and can save in its hooks, and after training."""
 
 import json
 from pathlib import Path
@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
-LIBRARIES = ["lightning.pytorch", "transformers.trainer"]
+LIBRARIES = ["lightning.pytorch"]
 SCRIPTS = Path(__file__).with_name("hook_scripts")
 LIGHTNING = str(SCRIPTS / "lightning_hooks.py")
-TRAINER = str(SCRIPTS / "trainer_hooks.py")
 NOTE = "An evaluation gives the figures of one process"
 
 
@@ -31,12 +30,12 @@ def read_predictions(directory):
     return [json.loads(path.read_text()) for path in sorted(directory.glob("part-*"))]
 
 
-def start(framework, workers):
-    return "--adapt", framework, "--run-dir", "run", "--workers", str(workers)
+def start(workers):
+    return "--adapt", "lightning", "--run-dir", "run", "--workers", str(workers)
 
 
 def test_lightning_has_the_ranks_shares_and_pickles_of_ddp(run, tmp_path):
-    output = run("job", *start("lightning", 2), LIGHTNING, "devices=2")
+    output = run("job", *start(2), LIGHTNING, "devices=2")
     job, rows = tmp_path / "job", read_rows(tmp_path / "job")
     places = {row["place"] for row in rows}
     assert {"on_fit_start", "on_validation_end", "on_predict_end", "after predict"} <= places
@@ -54,9 +53,9 @@ def test_lightning_has_the_ranks_shares_and_pickles_of_ddp(run, tmp_path):
 @pytest.mark.release_check
 def test_lightning_divides_its_ending_among_the_present_workers(run, tmp_path, workers):
     job, script = tmp_path / "job", (LIGHTNING, "devices=2", "ends")
-    first = run("job", *start("lightning", 2), *script, stop=1, exit_code=75)
+    first = run("job", *start(2), *script, stop=1, exit_code=75)
     assert read_predictions(job) == []
-    second = run("job", "--resume", *start("lightning", workers), *script, warnings=workers > 2)
+    second = run("job", "--resume", *start(workers), *script, warnings=workers > 2)
     assert "Resumed from step" in second
     assert read_predictions(job) == [list(range(rank, 23, workers)) for rank in range(workers)]
     assert json.loads((job / "scores.json").read_text()) == {"tested": 18, "mean": 8.5}
@@ -68,7 +67,7 @@ def test_lightning_divides_its_ending_among_the_present_workers(run, tmp_path, w
 
 @pytest.mark.release_check
 def test_a_trainer_for_one_device_tests_and_predicts_the_whole_set(run, tmp_path):
-    run("job", *start("lightning", 2), LIGHTNING, "devices=1")
+    run("job", *start(2), LIGHTNING, "devices=1")
     job, rows = tmp_path / "job", read_rows(tmp_path / "job")
     assert read_predictions(job) == [list(range(23))]
     assert json.loads((job / "scores.json").read_text()) == {"tested": 18, "mean": 8.5}
@@ -78,31 +77,8 @@ def test_a_trainer_for_one_device_tests_and_predicts_the_whole_set(run, tmp_path
 
 
 def test_a_worker_that_is_lost_in_a_prediction_fails_the_run_until_it_is_resumed(run, tmp_path):
-    arguments = *start("lightning", 2), LIGHTNING, "devices=2"
+    arguments = *start(2), LIGHTNING, "devices=2"
     output = run("job", *arguments, "kill", exit_code=1, warnings=1)
     assert "Only 1 of 2 workers have finished trainer.predict()" in output
     run("job", "--resume", *arguments)
     assert read_predictions(tmp_path / "job") == [list(range(0, 23, 2)), list(range(1, 23, 2))]
-
-
-def test_a_hugging_face_trainer_has_the_ranks_and_pickles_of_ddp(run, tmp_path):
-    output = run("job", *start("transformers", 2), TRAINER)
-    rows = read_rows(tmp_path / "job")
-    assert {"on_train_begin", "on_evaluate", "after predict"} <= {row["place"] for row in rows}
-    # A batch of an evaluation is one worker's alone, and only the primary has rank 0.
-    assert list_wrong_shares(rows) == {"on_prediction_step"}
-    assert list_wrong_shares([row for row in rows if row.get("rank") == 0]) == set()
-    assert list_copy_faults(rows) == []
-    assert (tmp_path / "job/classes").read_text() == "OwnTrainer Trainer object"
-    state = json.loads((tmp_path / "job/out/checkpoint-4/trainer_state.json").read_text())
-    assert [row["ranks"] for row in state["log_history"] if "loss" in row] == [2] * 4
-    assert output.count(NOTE) == 1
-
-
-def test_a_hugging_face_trainer_counts_the_present_workers_at_its_ends(run, tmp_path):
-    run("job", *start("transformers", 2), TRAINER, "ends", stop=1, exit_code=75)
-    run("job", "--resume", *start("transformers", 1), TRAINER, "ends")
-    rows = read_rows(tmp_path / "job")
-    ends = {"on_epoch_end", "on_evaluate", "on_train_end", "after train", "after predict"}
-    assert {row["place"] for row in rows} == ends
-    assert list_wrong_shares(rows) == set()

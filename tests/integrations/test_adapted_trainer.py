@@ -1,4 +1,4 @@
-"""Under ``--adapt transformers``, an unedited script has DDP's result at every size."""
+"""The elastic adapter for an unedited ``Trainer``, which ``--batch-policy`` selects."""
 
 import json
 import shlex
@@ -12,7 +12,8 @@ from tests.integrations.support import assert_close
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 SCRIPT = str(Path(__file__).with_name("unedited_trainer.py"))
 LIBRARIES = ["transformers.trainer", "transformers.models.llama.modeling_llama"]
-ADAPT = ("--adapt", "transformers", "--workers", "2")
+ELASTIC = ("--adapt", "transformers", "--batch-policy", "split:8")
+ADAPT = (*ELASTIC, "--workers", "2")
 
 
 def read_result(directory):
@@ -21,40 +22,19 @@ def read_result(directory):
     return json.loads(line)
 
 
-@pytest.mark.parametrize("case", ["rank_tokens", "own_loader"])
-@pytest.mark.ci_cases("own_loader")
-def test_resumes_at_other_sizes_have_the_result_of_ddp(run, tmp_path, case):
-    assert "Restart mode" in run("ddp", "--workers", "2", SCRIPT, case)
-    run("shoal", *ADAPT, "--run-dir", "run", SCRIPT, case, stop=2, exit_code=75)
-    resume = ["--resume", "--run-dir", "run", "--workers"]
-    is_idle = case == "own_loader"  # Its BatchNorm needs all batches of rank 0 on one worker.
-    output = run("shoal", *resume, "3", SCRIPT, case, stop=7, exit_code=75, warnings=int(is_idle))
-    assert ("1 of 3 workers are idle" in output) == is_idle
-    run("shoal", *resume, "1", SCRIPT, case)
-    assert_close(read_result(tmp_path / "shoal"), read_result(tmp_path / "ddp"))
-    summary = json.loads((tmp_path / "shoal/run/summary.json").read_text())
-    assert (summary["steps"], summary["samples_missed"]) == (13, 0)
-
-
 @pytest.mark.release_check
 def test_gather_for_metrics_cuts_an_epochs_last_step_as_under_ddp(run, tmp_path):
     script = str(Path(SCRIPT).with_name("gathering_trainer.py"))
     run("ddp", "--workers", "2", script)
-    sizes = {
-        "first": ["--workers", "2"],
-        "split": ["--workers", "2", "--batch-policy", "split:8"],
-        "fewer": ["--workers", "1", "--world-size", "2"],
-        "more": ["--workers", "3", "--world-size", "2"],
-    }
-    for name, options in sizes.items():
-        run(name, "--adapt", "transformers", *options, script)
-        assert read_result(tmp_path / name) == read_result(tmp_path / "ddp"), name
+    run("shoal", *ADAPT, script)
+    assert read_result(tmp_path / "shoal") == read_result(tmp_path / "ddp")
 
 
 def count_bytes(directory):
     return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
 
 
+@pytest.mark.release_check
 def test_a_frozen_base_is_not_stored_and_must_stay_the_same(run, tmp_path):
     run("ddp", "--workers", "2", SCRIPT, "base")
     directory = tmp_path / "shoal"
@@ -92,10 +72,9 @@ def test_only_the_start_and_shoals_checkpoint_make_the_tool_save_again(run, tmp_
     assert own - ddp == Counter(["0 13"])
 
 
-@pytest.mark.release_check
 def test_a_split_batch_has_the_result_of_ddp(run, tmp_path):
     run("ddp", "--workers", "2", SCRIPT, "plain")
-    options = [*ADAPT, "--batch-policy", "split:8", "--run-dir", "run"]
+    options = [*ADAPT, "--run-dir", "run"]
     run("shoal", *options, SCRIPT, "plain", stop=2, exit_code=75)
     resume = ["--resume", "--run-dir", "run", "--workers"]
     run("shoal", *resume, "3", SCRIPT, "plain", stop=7, exit_code=75)
@@ -108,9 +87,7 @@ def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_
     (tmp_path / "shoal").mkdir()
     (tmp_path / "shoal/kill").write_text("3")
     options = ["--run-dir", "run", "--workers", "2:2"]
-    output = run(
-        "shoal", *options, "--adapt", "transformers", SCRIPT, "dated", stop=7, exit_code=75
-    )
+    output = run("shoal", *options, *ELASTIC, SCRIPT, "dated", stop=7, exit_code=75)
     assert "makes 2 workers" in output
     run("shoal", *options, "--resume", SCRIPT, "dated")
     directories = list(tmp_path.glob("shoal/out/*"))
@@ -120,6 +97,7 @@ def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_
     assert len(list(tmp_path.glob("shoal/run/other_versions/*/arguments.txt"))) == 4
 
 
+@pytest.mark.release_check
 def test_the_end_runs_again_if_rank_zero_was_not_replaced_in_time(run, tmp_path):
     (tmp_path / "shoal").mkdir()
     (tmp_path / "shoal/kill").write_text("11")
@@ -142,6 +120,7 @@ def test_a_refusal_gives_a_command_in_restart_mode_that_works(run, tmp_path):
     assert len(read_result(tmp_path / "shoal")[0]) == 13
 
 
+@pytest.mark.release_check
 def test_deepspeed_is_refused_before_it_starts(run):
     output = run("shoal", *ADAPT, SCRIPT, "deepspeed", exit_code=2)
     assert "shoal does not support deepspeed" in output

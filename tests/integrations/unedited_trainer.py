@@ -10,7 +10,6 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from accelerate import PartialState
-from torch.utils.data import DataLoader
 from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
@@ -18,40 +17,6 @@ from transformers import (
     TrainerCallback,
     TrainingArguments,
 )
-
-
-class RankSampler:
-    """Reads its rank at each use, as ms-swift's does, and leaves out the samples that do not divide."""
-
-    batch_size = 2
-
-    def __init__(self, samples):
-        self.length = samples // dist.get_world_size()
-        self.seed = 0
-
-    def set_epoch(self, epoch):
-        self.seed = epoch
-
-    def __len__(self):
-        return -(-self.length // self.batch_size)
-
-    def __iter__(self):
-        size = dist.get_world_size()
-        order = torch.randperm(
-            self.length * size, generator=torch.Generator().manual_seed(self.seed)
-        )
-        return (batch.tolist() for batch in order[dist.get_rank() :: size].split(self.batch_size))
-
-
-class RankLoader(DataLoader):
-    def set_epoch(self, epoch):
-        self.batch_sampler.set_epoch(epoch)
-
-
-class OwnLoaderTrainer(Trainer):
-    def get_train_dataloader(self):
-        sampler = RankSampler(len(self.train_dataset))
-        return RankLoader(self.train_dataset, batch_sampler=sampler, collate_fn=self.data_collator)
 
 
 class RegroupingTrainer(Trainer):
@@ -81,11 +46,6 @@ def freeze_base(model, case):
     for layer in model.model.layers[0].mlp.children():
         if isinstance(layer, torch.nn.Linear):
             torch.nn.init.normal_(layer.weight, std=0.01).requires_grad_(False)
-
-
-class Normalization(torch.nn.BatchNorm1d):
-    def forward(self, states):
-        return super().forward(states.mT).mT
 
 
 class Kill(TrainerCallback):
@@ -133,7 +93,6 @@ def main(case, *options):
         deepspeed={"zero_optimization": {"stage": 1}} if case == "deepspeed" else None,
         per_device_train_batch_size=2,
         gradient_accumulation_steps=2,
-        average_tokens_across_devices=case != "rank_tokens",
         num_train_epochs=2.5,
         learning_rate=0.01,
         logging_steps=1,
@@ -162,17 +121,11 @@ def main(case, *options):
     if case.endswith("base"):
         sizes["intermediate_size"] = 2**13
     config = LlamaConfig(vocab_size=16, num_attention_heads=1, initializer_range=0.3, **sizes)
-    kinds = {
-        "own_loader": OwnLoaderTrainer,
-        "regrouping": RegroupingTrainer,
-        "counting": CountingTrainer,
-    }
+    kinds = {"regrouping": RegroupingTrainer, "counting": CountingTrainer}
     kind = kinds.get(case, Trainer)
     model = LlamaForCausalLM(config)
     if case.endswith("base"):
         freeze_base(model, case)
-    if case == "own_loader":
-        model.model.norm = Normalization(8)
     trainer = kind(model, args, train_dataset=make_data(), callbacks=[Kill])
     dist.barrier()
     Path("trained").touch()

@@ -113,7 +113,7 @@ def test_a_kill_in_each_hook_loses_no_finished_step_and_changes_no_file(run, tmp
 @pytest.mark.ci_cases("noise layer")
 def test_kills_and_a_stop_change_no_file(run, tmp_path, options):
     job = Job(run, tmp_path, options)
-    plan = "kill 1 on_optimizer_step 0", "kill 0 on_substep_end 5", "kill 1 on_evaluate 8"
+    plan = "kill 1 on_optimizer_step 0", "kill 0 on_pre_optimizer_step 5", "kill 1 on_evaluate 8"
     job.launch(*plan, "stop 0 on_step_end 11", exit_code=75)
     assert list_resumed_steps(job.launch("kill 0 on_step_begin 14")) == [11, 14]
     job.assert_is_undisturbed()

@@ -125,7 +125,7 @@ class TrainerCheckpoints:
                 shutil.rmtree(tree, ignore_errors=True)
 
     def link_tree(self, training: int, tree: Path) -> bool:
-        """Fill ``tree`` with links to a training's files in the newest checkpoint. Return whether it has any."""
+        """Fill ``tree`` with links to a training's newest files. Return whether it has any."""
         newest = next(iter(self._list()), None)
         prefix = f"{training}-"
         files = list(newest.glob(f"{prefix}*")) if newest else []
@@ -181,7 +181,7 @@ class TrainerCheckpoints:
         return files
 
     def add_losses(self, order: Order, size: int, losses: dict[str, list[float]]) -> None:
-        """Note the ranks' losses in the step after a checkpoint, unless they are known. Call it under the lock."""
+        """Note the losses of the step after a checkpoint, unless they are known. Call it under the lock."""
         for newest in self._list()[:1]:
             manifest = store.read_manifest(newest)
             described = manifest["trainer"]

@@ -103,10 +103,11 @@ class _Pickler(pickle.Pickler):
             if self._objects.may_enter(code) and find_class(qualify(code)) is code:
                 return "class", qualify(code)
         elif inspect.ismethod(code) and id(code.__self__) in self._objects.paths:
-            if getattr(code.__self__, code.__name__, None) == code and _may_name(
-                code, self._objects
-            ):
+            is_named = getattr(code.__self__, code.__name__, None) == code
+            if is_named and _may_name(code, self._objects):
                 return "method", self._objects.paths[id(code.__self__)], code.__name__
+        elif "<" in getattr(code, "__qualname__", ""):  # a lambda, or a function's own function
+            raise Unstorable(code)
         elif may_call(code) or may_create(code) or may_refer(code) or code is getattr:
             return None
         elif find_global(qualify(code)) is code and _may_name(code, self._objects):

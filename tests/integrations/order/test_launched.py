@@ -1,4 +1,4 @@
-"""Kinds of samplers under ``shoal run --adapt``, against the batches that torchrun has trained."""
+"""Kinds of samplers under ``shoal run --adapt lightning``, against the batches that torchrun has trained."""
 
 import json
 import os
@@ -19,16 +19,13 @@ pytestmark = [pytest.mark.processes, pytest.mark.release_check, pytest.mark.time
     [
         (RANKS, "lightning-cuts_in_set_epoch lightning-assigned_weights"),
         (RANKS, "kill=4 lightning-numpy_by_rank"),
-        (RANKS, "trainer-modalities trainer-batch_from_world_size trainer-default_by_rank"),
         (1, "lightning-cuts_in_set_epoch lightning-numpy_by_rank lightning-injected"),
         (1, "lightning-injected lightning-distributed_made_early"),
         (2, "lightning-distributed lightning-cuts_in_set_epoch_made_early"),
-        (2, "trainer-default_by_rank trainer-batch_from_world_size trainer-unprepared_by_rank"),
     ],
 )
 def test_each_step_has_the_batches_of_torchruns(tmp_path, workers, arguments):
-    framework = "lightning" if "lightning" in arguments else "transformers"
-    options = f"--no-report --run-dir run --workers {workers}:{workers} --adapt {framework}"
+    options = f"--no-report --run-dir run --workers {workers}:{workers} --adapt lightning"
     if workers != RANKS:
         options += f" --world-size {RANKS}"
     script = f"-m tests.integrations.order.launched {arguments}"

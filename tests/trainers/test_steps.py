@@ -1,0 +1,54 @@
+"""A step's samples at another size, and the comparison of a step with its first attempt."""
+
+import itertools
+
+import pytest
+import torch
+from accelerate.data_loader import BatchSamplerShard
+from torch.utils.data import BatchSampler
+
+from shoal.trainers.first_step import compare_batches, compare_losses, digest_batch
+from shoal.trainers.transformers.plan import FirstSizeBatches
+
+
+def list_steps(shards, accumulation):
+    assert all(len(list(shard)) == len(shard) == len(shards[0]) for shard in shards)
+    steps = zip(*(itertools.batched(shard, accumulation) for shard in shards), strict=True)
+    return [sorted(s for batches in step for batch in batches for s in batch) for step in steps]
+
+
+@pytest.mark.parametrize("samples", [24, 27, 29])
+@pytest.mark.parametrize("drops_last", [False, True])
+@pytest.mark.parametrize("size", [1, 4])
+def test_each_step_has_the_samples_that_accelerate_gives_the_first_size(samples, drops_last, size):
+    batches = BatchSampler(range(samples), 2, drops_last)
+    first = [BatchSamplerShard(batches, 2, rank) for rank in range(2)]
+    other = [FirstSizeBatches(batches, 2, 4, size, rank) for rank in range(size)]
+    assert list_steps(other, 4 // size) == list_steps(first, 2)
+
+
+def digest(*rows):
+    tokens = torch.tensor(rows)
+    return digest_batch({"input_ids": tokens, "attention_mask": (tokens != 9).long()})
+
+
+def test_other_batches_are_named_by_their_rank_and_field():
+    old = [[digest([1, 2])], [digest([3, 4])]]
+    assert compare_batches(old, old) == []
+    new = [[digest([1, 2])], [digest([4, 3])]]
+    assert compare_batches(old, new) == ["rank 1 has other batches (input_ids)"]
+
+
+def test_at_another_size_the_samples_count_and_their_padding_does_not():
+    old = [[digest([1, 2])], [digest([3])]]
+    assert compare_batches(old, [[digest([3, 9], [1, 2])]]) == []
+    assert compare_batches(old, [[digest([4, 9], [1, 2])]]) == [
+        "the ranks together have other samples"
+    ]
+
+
+def test_losses_are_compared_as_far_as_the_first_attempt_came():
+    assert compare_losses({"1": ["nan", "2.0"]}, [[7.0], [float("nan"), 2.0, 3.0]]) == []
+    assert compare_losses({"1": ["2.0"]}, [[7.0], [2.5]]) == [
+        "rank 1 has a loss of 2.5 instead of 2"
+    ]
