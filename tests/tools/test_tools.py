@@ -15,11 +15,14 @@ pytestmark = [pytest.mark.tools, pytest.mark.timeout(3000)]
 WARNING = re.compile(r"shoal (warning|error)|src/shoal/\S+\.py:\d+: ")
 # ms-swift plots every figure of its log, and these are times.
 TIME_PLOTS = ("out/*/images/*_runtime.png", "out/*/images/*_per_second.png")
-NO_RESULTS = ("control", "run", "cache", "output.txt", *TIME_PLOTS)
+# Two runs of Axolotl under torchrun differ in these: a log of process ids, and a cache's random key.
+AXOLOTL_NOTES = ("out/debug.log", "last_run_prepared")
+NO_RESULTS = ("control", "run", "cache", "output.txt", *TIME_PLOTS, *AXOLOTL_NOTES)
 # An epoch has 10 steps. The tools evaluate and save after every eighth, or after each epoch.
 KILLS = ((5, 0), (16, 1))
 STOP_STEP = 23
-GRPO_DURATION = "step_time"
+# The names under which GRPO and Axolotl log times.
+TIMES = {"step_time", "tokens/train_per_sec_per_gpu"}
 
 
 def list_warnings(job):
@@ -74,8 +77,8 @@ def ask_for_refused_shrink(job):
 
 def assert_same_files(job, reference):
     comparison = compare_exactly(reference.directory, job.directory, ignore=NO_RESULTS)
-    faults = [each for each in comparison.differences if GRPO_DURATION not in each.keys]
-    assert not faults, comparison.format_report()
+    faults = [each for each in comparison.differences if TIMES.isdisjoint(each.keys)]
+    assert not faults, "\n".join(map(str, faults))
     outputs = [name for name in comparison.compared if name.startswith("out/")]
     assert sum(name.endswith(".safetensors") for name in outputs) >= 2
     assert list_steps(job) == list_steps(reference), "A step was lost or repeated."
