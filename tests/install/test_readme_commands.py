@@ -17,7 +17,7 @@ AWAITED = {
 }
 # What each page's commands must print.
 EXPECTED = {
-    "README.md": ["w1 failed at step", "w2 joined at step", "Finished after 300 steps"],
+    "README.md": ["ranks on 1 worker", "ranks on 2 workers", "Finished after 300 steps"],
     "docs/tutorial.md": [
         "shoal: Resumed from step",
         "The advice predicted",
