@@ -256,6 +256,10 @@ def run_operator(namespace, name, overload, *args, **kwargs):
 
 def copy(target, source, non_blocking=False):
     if not (target.is_cuda and source.is_cuda):
+        if (
+            not non_blocking
+        ):  # torch waits for the stream without the GIL, which `call_boxed` holds.
+            begin_kernel(target.device if target.is_cuda else source.device)
         keys = torch._C.DispatchKeySet(torch._C.DispatchKey.CUDA)
         return _own_copy.call_boxed(keys, target, source, non_blocking)
     begin_kernel(source.device)
