@@ -129,16 +129,17 @@ def test_the_survivors_of_a_kill_save_at_once_and_lose_no_step(start):
     assert run.restarts.has_progressed()
 
 
-def test_a_survivor_that_exits_first_is_not_the_culprit(start):
+@pytest.mark.parametrize("code", [KILLED, -signal.SIGSEGV, 3])
+def test_a_survivor_that_exits_first_is_not_the_culprit(start, code):
     run = start(2)
     run.train(5)
     run.deaf = {"w1"}
     run.save("w0")
     run.exit(w0=75)
-    run.exit(w1=KILLED)
+    run.exit(w1=code)
     run.settle()
     assert run.reasons == {"w0": "stopped", "w1": "failed"}
-    assert "Worker w1 ended" in run.out and "w0" not in run.out
+    assert "Worker w1 e" in run.out and "w0" not in run.out
 
 
 def test_failures_after_progress_are_unlimited_and_have_no_delay(start):

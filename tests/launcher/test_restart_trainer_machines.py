@@ -93,6 +93,25 @@ def test_a_machine_without_the_lease_can_resume_with_the_first_size(start_pair, 
     assert events[0]["restarts_trainer"]
 
 
+def test_a_rank_that_has_raised_keeps_its_exit_code_if_its_peer_exits_first(run):
+    script = """
+import atexit, os, time
+from pathlib import Path
+
+failed = Path(f"{__file__}.failed")
+if os.environ["RANK"] == "1":
+    atexit.register(time.sleep, 2)
+    atexit.register(failed.touch)
+    raise ValueError("a bad step")
+while not failed.exists():
+    time.sleep(0.02)
+os._exit(75)
+"""
+    launched = run(script, "--adapt", "transformers", "--workers", "2", "--max-restarts", "0")
+    assert launched.wait() == 1
+    assert "Worker w1 exited with code 1." in launched.out and "a bad step" in launched.out
+
+
 def test_a_finished_machine_returns_if_the_other_rank_fails(start_pair, tmp_path):
     first, second, remote = start_pair("other")
     (tmp_path / f"finish-{remote}").touch()

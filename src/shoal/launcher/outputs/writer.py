@@ -123,7 +123,8 @@ class RunOutputs:
             self.print(
                 f"Training starts once other machines bring the run to {config.minimum} workers."
             )
-        if max(config.first_workers, config.minimum) == config.replica_size > 1:
+        has_one_replica = max(config.first_workers, config.minimum) == config.replica_size > 1
+        if has_one_replica and not config.restarts_trainer:
             self.print(
                 "The run starts with a single replica, so a failure restarts all workers from the last "
                 f"checkpoint. With {2 * config.replica_size} workers, a failure would cost one step."

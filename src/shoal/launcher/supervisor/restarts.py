@@ -37,6 +37,7 @@ from shoal.launcher.membership.restart_policy import (
     RESUMABLE,
     SUCCESS,
     USER_ERROR,
+    is_own_fault,
 )
 from shoal.launcher.membership.watchdog import GRACE_FACTOR
 from shoal.launcher.outputs.attempts import list_attempts
@@ -173,9 +174,9 @@ class RestartCoordinator:
         """Log an exit. What it means is decided once all ranks have exited."""
         is_expected = member.leave_requested_at is not None or self._has_failure()
         if self.modes.restarts_trainer:
-            # Its peers save and exit at once, so the supervisor may hear of a kill after their exits.
-            is_killed = member.code == -signal.SIGKILL
-            is_expected = (is_expected or member.code == RESUMABLE) and not is_killed
+            # Its peers save and exit at once, so the supervisor may hear of a failure after their exits.
+            has_crashed = member.code == -signal.SIGKILL or is_own_fault(member.code or 0)
+            is_expected = member.code == RESUMABLE or (is_expected and not has_crashed)
         # The ranks do not need an idle worker.
         if member in self._ending or not self.modes.attempt.has_no_rank(member.name):
             self._exited.append(member)
@@ -469,7 +470,9 @@ class RestartCoordinator:
         killed = [m for m in failed if m.code == -signal.SIGKILL and m.killed != "drain"]
         reported = (m for name in self.modes.attempt.errors for m in failed if m.name == name)
         exited = [m for m in unasked if m.name not in self.modes.attempt.errors]
-        return next(iter([*killed, *exited, *reported]), None)
+        # A trainer's ranks may have exited before the one that they have lost.
+        late = [m for m in failed if is_own_fault(m.code or 0)]
+        return next(iter([*killed, *exited, *reported, *late]), None)
 
     def _judge_attempt(self, culprit: WorkerRecord | None, now: float) -> float | None:
         """Show the cause, and return when to restart. If the run ends instead, return None."""

@@ -13,6 +13,7 @@ import importlib
 import itertools
 import logging
 import os
+import signal
 import sys
 import time
 from collections import deque
@@ -285,6 +286,13 @@ class ScriptLink:
                 "The script has taken an optimizer step without shoal.init, so a failure would start it "
                 "again at step 0. Pass --resume-args if it has its own checkpoints."
             )
+
+    def keep_exit_code(self) -> None:
+        """After the script's failure, ignore the signal that the exits of a trainer's other ranks cause."""
+        if worker_env.restarts_trainer and self._is_watching:
+            from shoal.distributed.control.failover import SUPERVISOR_LOST_SIGNAL
+
+            signal.signal(SUPERVISOR_LOST_SIGNAL, signal.SIG_IGN)
 
     def report_error(self, traceback: str) -> None:
         """Tell the supervisor of the script's exception, before the exit makes the peers fail too."""

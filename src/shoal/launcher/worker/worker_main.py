@@ -63,6 +63,8 @@ TRAINING_MODULES = (
     "shoal.distributed.elastic.world",
     "torch.distributed.checkpoint",
 )
+# A restarted trainer has no fleet.
+_TRAINER_MODULES = ("torch._dynamo", "shoal.trainers.recovery")
 _PACKAGE = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
 
 _ACCELERATE_STATE = Patch(
@@ -288,7 +290,8 @@ def preload_and_fork(command: list[str], late: LateImports) -> None:
     else:
         sys.argv = command
         statements = imports.read_script(command[0])
-    serve(statements, [f"import {name}" for name in TRAINING_MODULES], imports, late)
+    ahead = _TRAINER_MODULES if worker_env.restarts_trainer else TRAINING_MODULES
+    serve(statements, [f"import {name}" for name in ahead], imports, late)
 
 
 def report_late_imports(late: LateImports) -> None:
@@ -411,6 +414,7 @@ def main(script: str, arguments: list[str]) -> int:
             # The fleet's exit handler reads this to tell a failure from a ``break``.
             sys.last_value = error
             has_raised = True
+            _link.keep_exit_code()
             if view is not None and expected_exit_code(error) is None:
                 sys.stderr.write(view.note_failure())
         if not isinstance(error, Exception):
