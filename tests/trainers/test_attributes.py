@@ -19,6 +19,7 @@ def start():
     history = []
     notes = SimpleNamespace(history=history, best=None, total=torch.zeros(2), is_ready=False)
     notes.generator = random.Random(0)
+    notes.reference = nn.Linear(2, 2)
     script = SimpleNamespace(history=history, count=0, file=None)
     roots = {
         MODEL: Root(model),
@@ -63,6 +64,30 @@ def test_a_value_that_is_edited_after_its_first_scan_stays_current():
     old.attributes.scan()
     old.notes.best["scores"].append(2)
     assert restart(old)[0].notes.best == {"scores": [1, 2]}
+
+
+def test_edits_of_the_values_in_a_long_dict_travel():
+    old = start()
+    vars(old.notes).update({f"sample {number}": [] for number in range(2000)})
+    old.attributes.scan()
+    vars(old.notes)["sample 7"].append(0.5)
+    assert vars(restart(old)[0].notes)["sample 7"] == [0.5]
+
+
+def test_a_long_log_of_an_earlier_run_grows():
+    states = [SimpleNamespace(rows=list(range(5000))) for _ in range(2)]
+    old, new = (Attributes(ScriptObjects({"state": Root(s, has_long_logs=True)})) for s in states)
+    states[0].rows.append(5000)
+    new.restore(old.scan(), {})
+    assert states[1].rows == list(range(5001))
+
+
+def test_a_secret_that_training_has_fetched_is_not_stored():
+    old = start()
+    old.script.access_token, old.script.best_key = "planted", "loss"
+    assert "planted" not in repr(old.attributes.scan())
+    new, left = restart(old)
+    assert left.keys() == {"script.access_token"} and new.script.best_key == "loss"
 
 
 def test_changes_survive_two_restarts_also_if_they_return_to_the_first_value():

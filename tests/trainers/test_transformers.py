@@ -31,6 +31,8 @@ HOOKS = {
     "on_save 12": 12,
     "on_epoch_end 12": 12,
     "on_epoch_begin 12": 12,
+    "on_evaluate 16": 16,
+    "save 16": 16,
     "on_train_end 16": 16,
     "ending 16": 16,
 }
@@ -142,6 +144,13 @@ def test_each_step_has_the_same_samples_and_rate_at_other_sizes(run, tmp_path, o
 
 
 @pytest.mark.release_check
+def test_a_collator_that_draws_gets_no_warning_at_another_size(run, tmp_path):
+    job = Job(run, tmp_path, "noise")
+    assert "draws random numbers" in job.launch("resize=1 0 on_step_end 5")
+    job.assert_has_same_steps()
+
+
+@pytest.mark.release_check
 def test_the_run_takes_the_largest_size_that_divides_its_batch(run, tmp_path):
     job = Job(run, tmp_path, "steady")
     job.launch("stop 0 on_step_end 5", exit_code=75)
@@ -186,8 +195,8 @@ def test_a_frozen_base_is_not_stored_and_must_stay_the_same(run, tmp_path):
     (job.directory / ".other base").unlink()
     job.launch()
     job.assert_is_undisturbed()
-    sizes = [file.stat().st_size for file in job.directory.glob("run/checkpoints/step-*/*")]
-    assert sizes and max(sizes) < 2**13 * 4 * 4
+    sizes = [file.stat().st_size for file in job.directory.glob("run/checkpoints/step-*/*.pt")]
+    assert 0 < sum(sizes) < 2**13 * 4 * 4
 
 
 @pytest.mark.release_check

@@ -89,6 +89,11 @@ def is_secret_name(name: str) -> bool:
     return bool(_CREDENTIAL_NAME.search(words) or _AMBIGUOUS_NAME.search(words))
 
 
+def is_credential(name: str, value: str) -> bool:
+    """Return whether a value is surely a secret, and not only one by a name such as ``best_key``."""
+    return is_secret_name(name) and _classify(name, value).compared != value
+
+
 def _spell(name: str) -> str:
     return " ".join(_WORD.findall(name)).lower()
 

@@ -37,5 +37,5 @@ def count_pending_bytes(run_dir: Path) -> int:
     total = 0
     with suppress(OSError):  # One was published just now.
         for path in run_dir.glob("checkpoints/**/.step-*/**/*"):
-            total += path.stat().st_size
+            total += path.lstat().st_size
     return total

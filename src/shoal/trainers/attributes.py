@@ -21,13 +21,13 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from shoal._support.generators import read_generator, write_generator
+from shoal._support.masking import is_credential
 from shoal.trainers import pickles
 from shoal.trainers.objects import MODEL, Node, ScriptObjects
 from shoal.trainers.tensors import TensorReader, sample
 
 _PIECE_ITEMS = 16
 _BLOCK_NODES = 64
-_MAX_EDITED_ITEMS = 1024
 _ABSENT: Any = object()
 _TRAINABLE = "requires_grad"
 
@@ -73,20 +73,25 @@ def _are_same(first: list[Any], second: list[Any]) -> bool:
 class Attributes:
     """The changes to ``objects`` since this was created.
 
+    Args:
+        optimized: The optimizer's weights. They and the model's are stored if they have gradients, and any
+            other, such as a reference model's, once it has changed.
+
     Attributes:
         entries: As of the last :meth:`scan`.
     """
 
-    def __init__(self, objects: ScriptObjects) -> None:
-        self.entries: Entries = {}
+    def __init__(self, objects: ScriptObjects, optimized: Iterable[Tensor] = ()) -> None:
+        self.entries: Entries = {
+            (owner, path, " "): "a sharded tensor" for path, owner in objects.shards.items()
+        }
         self._objects = objects
         batches = itertools.batched(objects.nodes.values(), _BLOCK_NODES)
         self._blocks = list(map(_Block, batches))
         self._mutable: dict[Key, tuple[Any, ...]] = {}  # what to pickle again at every scan
         self._new_shared: dict[Key, dict[str, Tensor]] = {}
-        self._flags: list[
-            Key
-        ] = []  # the Booleans that this scan has seen change for the first time
+        # The Booleans that this scan has seen change for the first time.
+        self._flags: list[Key] = []
         self._has_model_failed = False  # in this scan
         self._owner_bytes = Counter[str]()
         tensors = {path: tensor for path, (_, tensor) in objects.tensors.items()}
@@ -100,7 +105,9 @@ class Attributes:
         self._joined, self._values = reading.join(), reading.split()
         self._generators = self._read_generators()
         self._trainable = self._list_trainable()
-        self._trained = {path for path, weight in self._weights.items() if weight.requires_grad}
+        own = {objects.paths.get(id(weight)) for weight in optimized}
+        own |= {path for path, (owner, _) in objects.tensors.items() if owner == MODEL}
+        self._trained = {p for p, weight in self._weights.items() if weight.requires_grad} & own
         self._first_samples = sample(self._shared)
         self._first_versions = self._list_versions()
         self._restored_samples: dict[str, bytes] = {}
@@ -132,12 +139,15 @@ class Attributes:
         changed = [name for name, value in new.items() if old.get(name, _ABSENT) is not value]
         ignored = node.root.ignored if node.root else ()
         for name in (*changed, *(old.keys() - new.keys())):
-            if name in ignored:
+            if name in ignored or self._objects.is_renewed(name, old, new):
                 continue
             label = self._objects.label(name)
             key = Key(node.find_owner(name), node.path, label or "[?]")
             if label is None:
                 self.entries[tuple(key)] = "a key without a name"
+                continue
+            if type(name) is type(new.get(name)) is str and is_credential(name, new[name]):
+                self.entries[tuple(key)] = "a secret"
                 continue
             if type(new.get(name)) is bool and key not in self.entries and node.root is not None:
                 self._flags += [key] if not node.root.has_independent_attributes else []
@@ -185,9 +195,7 @@ class Attributes:
 
     def _is_in_history(self, key: Key) -> bool:
         length = len(self._objects.nodes[key.path].container)
-        if isinstance(key.part, int):
-            return (key.part + 2) * _PIECE_ITEMS < length
-        return length > _MAX_EDITED_ITEMS
+        return isinstance(key.part, int) and (key.part + 2) * _PIECE_ITEMS < length
 
     def _is_left(self, owner: str) -> bool:
         return owner in list_left(self.entries)

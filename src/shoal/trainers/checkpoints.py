@@ -4,7 +4,7 @@ They have the layout of shoal's other checkpoints, so a bucket stores them in th
 ``step-N`` with a manifest and flat files. A file's name is its quoted path in the tree of one training, after
 that training's number. So each checkpoint also has the final state of the script's earlier trainings.
 
-Invariant: ``step-N`` appears by one rename, and only under the disk's lock.
+Invariant: ``step-N`` appears by one rename, under the disk's lock.
 """
 
 from __future__ import annotations
@@ -78,8 +78,9 @@ class TrainerCheckpoints:
         own, damaged = None, []
         if peers.is_first_on_disk:
             with self.locked():
-                for tree in self._directory.glob(".step-*.links"):
-                    shutil.rmtree(tree, ignore_errors=True)
+                for pattern in (".step-*.links", ".step-*.part"):  # of ranks that have exited
+                    for tree in self._directory.glob(pattern):
+                        shutil.rmtree(tree, ignore_errors=True)
                 own, damaged = self._find_intact()
         orders = peers.gather(own)
         if not any(orders):
@@ -138,18 +139,14 @@ class TrainerCheckpoints:
 
     # Writing
 
-    def locate_draft(self, order: Order) -> Path:
-        return self._directory / f".{store.name_step(order[1])}.part"
-
-    def clear_drafts(self) -> None:
-        """Remove what writers have left that died. Call it under the lock."""
-        for draft in self._directory.glob(".step-*.part"):
-            shutil.rmtree(draft, ignore_errors=True)
+    def locate_draft(self, order: Order, writer: str) -> Path:
+        """Each writer has its own, since some file systems have no locks."""
+        return self._directory / f".{store.name_step(order[1])}.{writer}.part"
 
     def publish(self, order: Order, size: int, tree: Path) -> None:
-        """Move the files of ``tree``, which is in the draft, into a new checkpoint. Call it under the lock."""
+        """Move the files of ``tree``, which is in a draft, into a new checkpoint. Call it under the lock."""
         training, step, _ = order
-        draft = self.locate_draft(order)
+        draft = tree.parent
         whole = draft / "whole"
         whole.mkdir()
         for file in filter(Path.is_file, list(tree.rglob("*"))):

@@ -86,7 +86,7 @@ class Interrupts:
             return
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
-        with ExitStack() as stack:
+        with _keeping_errors(), ExitStack() as stack:
             stack.callback(os.close, writer)
             earlier = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
             stack.callback(_HANDLERS.track(lambda: signal.set_wakeup_fd(earlier)))
@@ -119,6 +119,16 @@ class Interrupts:
             signal.pthread_kill(threading.main_thread().ident or 0, SUPERVISOR_LOST_SIGNAL)
             time.sleep(_UNWIND_SECONDS)
             hand_over()
+
+
+@contextmanager
+def _keeping_errors() -> Iterator[None]:
+    """The other ranks notice a script's error at once, and their restart must not cut its traceback off."""
+    try:
+        yield
+    except Exception:
+        signal.signal(SUPERVISOR_LOST_SIGNAL, signal.SIG_IGN)
+        raise
 
 
 def _set_handler(number: int, handler: Callable[[int, object], None]) -> Callable[[], None]:

@@ -13,7 +13,7 @@ import argparse
 import enum
 import itertools
 from collections import UserDict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from types import FunctionType, ModuleType, NoneType, SimpleNamespace
 from typing import Any
@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from shoal._support.dtensors import is_sharded
 from shoal._support.generators import GENERATORS, GLOBAL_GENERATORS
 from shoal._support.tensors import is_dense
 from shoal.fleet.script.stack import is_project_module
@@ -37,6 +38,7 @@ _COMPONENTS = (
 )
 
 Container = dict[Any, Any] | list[Any] | set[Any] | deque[Any]
+IsRenewed = Callable[[Any, dict[Any, Any], dict[Any, Any]], bool]
 
 
 @dataclass(frozen=True)
@@ -46,11 +48,13 @@ class Root:
     Attributes:
         ignored: The attributes that stay with their process. Other values may refer to what they hold.
         has_independent_attributes: Each attribute is an owner of its own.
+        has_long_logs: Its containers may change however long they are.
     """
 
     value: object
     ignored: Collection[str] = ()
     has_independent_attributes: bool = False
+    has_long_logs: bool = False
 
 
 @dataclass(eq=False)
@@ -84,9 +88,11 @@ class ScriptObjects:
         packages: The tool's. An object of another library, such as a logger, is named and not entered.
         entered: Further classes whose objects are entered.
         skipped: Classes whose objects are not.
+        is_renewed: Given a key and a dict before and after, whether that change only renews what was there.
 
     Attributes:
         tensors, generators: By path, each with its owner. An array is a tensor that shares its memory.
+        shards: The owner of each sharded tensor that is no weight, such as an average of one.
     """
 
     def __init__(
@@ -95,12 +101,15 @@ class ScriptObjects:
         packages: Collection[str] = (),
         entered: tuple[type, ...] = (),
         skipped: tuple[type, ...] = (),
+        is_renewed: IsRenewed = lambda _name, _old, _new: False,
     ) -> None:
+        self.is_renewed = is_renewed
         self.by_path: dict[str, Any] = {}
         self.paths: dict[int, str] = {}
         self.nodes: dict[str, Node] = {}
         self.tensors: dict[str, tuple[str, Tensor]] = {}
         self.generators: dict[str, tuple[str, Any]] = {}
+        self.shards: dict[str, str] = {}
         self._packages = packages
         self._entered = (*_COMPONENTS, *entered)
         self._skipped = (ModuleType, type, enum.Enum, FunctionType, *skipped)
@@ -152,7 +161,7 @@ class ScriptObjects:
                 continue
             kind = type(value)
             if issubclass(kind, dict | list | set | deque):
-                if len(value) <= _MAX_WATCHED_ITEMS:
+                if len(value) <= _MAX_WATCHED_ITEMS or (first.root and first.root.has_long_logs):
                     node = self.nodes[path] = Node(path, owner, value)
                     pending += self._list_items(node)
             elif issubclass(kind, tuple):
@@ -160,6 +169,8 @@ class ScriptObjects:
             elif issubclass(kind, Tensor | np.ndarray):
                 if is_dense(tensor := _view_as_tensor(value)):
                     self.tensors[path] = owner, tensor
+                elif is_sharded(value) and not isinstance(value, nn.Parameter):
+                    self.shards[path] = owner
             elif issubclass(kind, GENERATORS):
                 if not any(value is each for each in GLOBAL_GENERATORS):
                     self.generators[path] = owner, value

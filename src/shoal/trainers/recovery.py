@@ -5,11 +5,12 @@ its hooks. The last place that a rank has passed is its *point*. Data-parallel r
 optimizer. So any one of them can write a checkpoint of its point, without another rank.
 
 Invariant: no rank updates its weights before all have summed their gradients, since that exchange is a barrier.
-A sum that a failure has cut short therefore never reaches the weights. If the exchange fails on only some ranks,
-each still has a whole point, and the restart takes the latest.
+A sum that a failure has cut short therefore never reaches the weights. If the exchange fails on only some
+ranks, each still has a whole point, and the restart takes the latest.
 
-At a planned change, the ranks write at the start of a step. They then run its passes and exit before its update,
-so that the restart can compare its losses. With sharded state they write together, and a failure writes nothing.
+At a planned change, the ranks write at the start of a step. They then run its passes and exit before its
+update, so that the restart can compare its losses. With sharded state they write together, and a failure writes
+nothing.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from torch import Tensor
 from shoal._support import file_events
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
+from shoal._support.worker_thread import WorkerThread
 from shoal.errors import ResumableStop
 from shoal.fleet.state.unpickler import SafeUnpickler
 from shoal.trainers.attributes import Attributes
@@ -149,9 +151,8 @@ class ScriptRun:
         state = SafeUnpickler(io.BytesIO((tree / _STATE).read_bytes())).load()
         point = Point(**state | {"place": Place[state["place"]]})
         is_past = newest["order"][0] > self.trainings
-        losses = dict(
-            ChainMap(*self.peers.gather(newest["losses"]))
-        )  # Each disk has its survivors'.
+        # Each disk has its survivors'.
+        losses = dict(ChainMap(*self.peers.gather(newest["losses"])))
         return Saved(point, tree, {} if is_past else losses, is_past)
 
 
@@ -216,10 +217,9 @@ class Recovery:
         self._is_leaving = any(mark["wishes"]["leave"] for mark in point.marks)
         if not (self._is_leaving or point.marks[0]["wishes"]["save"]):
             return False
-        has_saved = self.save(is_on_all_disks=self._is_leaving)
+        # Rank 0's machine may be lost. With a bucket, every machine would upload its copy.
+        has_saved = self.save(is_on_all_disks=self._is_leaving or not worker_env.bucket_url)
         self._awaits_losses = self._order(point)
-        if self._is_leaving and self._is_sharded:
-            self.exit()
         return has_saved
 
     def end_passes(self, losses: list[list[float]]) -> None:
@@ -251,23 +251,21 @@ class Recovery:
             return False
         point = reached.point
         checkpoints, order = self._run.checkpoints, self._order(point)
+        draft = checkpoints.locate_draft(order, worker_env.name)
         try:
             with self._saving(point), checkpoints.locked():
                 if checkpoints.has(order):
                     return True
-                if (
-                    TensorReader(is_sample=True).read(reached.shared).join()
-                    != reached.sampled.join()
-                ):
+                present = TensorReader(is_sample=True).read(reached.shared)
+                if present.join() != reached.sampled.join():
                     return False  # A hook has changed weights since the point.
-                checkpoints.clear_drafts()
-                tree = checkpoints.locate_draft(order) / "tree"
+                tree = draft / "tree"
                 if point.place is not Place.BEGIN:
                     self._write_framework(tree / FRAMEWORK)
                 self._publish(reached, tree)
-        except (OSError, RuntimeError) as error:  # torch.save raises the second on a full disk.
+        except Exception as error:  # As from a full disk, or a state that pickle refuses.
             _log.warning("Cannot write the checkpoint of step %d: %s", point.step, error)
-            shutil.rmtree(checkpoints.locate_draft(order), ignore_errors=True)
+            shutil.rmtree(draft, ignore_errors=True)
             return False
         return True
 
@@ -276,12 +274,8 @@ class Recovery:
         checkpoints, order, peers = self._run.checkpoints, self._order(point), self._peers
         if all(peers.gather(checkpoints.has(order))):
             return
-        draft = checkpoints.locate_draft(order)
+        draft = checkpoints.locate_draft(order, "all")
         with self._saving(point), file_events.unobserved():
-            if peers.is_first_on_disk:
-                with checkpoints.locked():
-                    checkpoints.clear_drafts()
-            peers.gather(None)
             own = draft / f"disk-{peers.disks[peers.rank]}"
             self._write_framework(own / FRAMEWORK)
             peers.gather(None)
@@ -328,15 +322,25 @@ class Recovery:
 
     # A failure
 
-    def save_after_failure(self) -> None:
-        """Write this rank's point, unless its disk has it. Any thread may call it."""
-        if self._is_sharded or not self._await_main_thread():
-            return
+    def save_after_failure(self, *, aborts_sums: bool = False) -> None:
+        """Write this rank's point, unless its disk has it. Any thread may call it.
+
+        Args:
+            aborts_sums: Abort NCCL's, since no copy from the GPU would pass one that never ends. An abort
+                also waits for the other ranks to abort or exit, so the process must end with :meth:`exit`.
+        """
+        try:
+            if not self._is_sharded and self._await_main_thread() and self._reached is not None:
+                self._save_survivor(self._reached, aborts_sums=aborts_sums)
+        except Exception as error:  # After an error of CUDA's, no tensor can be read.
+            _log.warning("This rank cannot write its last step: %s", error)
+
+    def _save_survivor(self, reached: _Reached, *, aborts_sums: bool) -> None:
         world: Any = dist.group.WORLD
-        if world is not None and "nccl" in dist.get_backend():
-            world.abort()  # No copy from the GPU would pass a sum that never ends.
-        reached = self._reached
-        if self._save_alone() and reached is not None and reached.point.place is Place.START:
+        if aborts_sums and world is not None and "nccl" in dist.get_backend():
+            WorkerThread(target=world.abort, name="shoal-abort", daemon=True).start()
+        reached.sampled.join()  # A rank whose GPU hangs must not keep another from writing.
+        if self._save_alone() and reached.point.place is Place.START:
             own = {str(self._peers.rank): [float(loss) for loss in self.losses]}
             self._add_losses(self._order(reached.point), own)
 
@@ -351,10 +355,7 @@ class Recovery:
         """Write this rank's point, and exit. If another thread is doing that, wait for the exit."""
         self.interrupts.stop()
         self._ending.acquire()
-        try:
-            self.save_after_failure()
-        except Exception:
-            _log.exception("The run goes back to its last checkpoint, because this one failed.")
+        self.save_after_failure(aborts_sums=True)
         self.exit()
 
     def exit(self) -> NoReturn:

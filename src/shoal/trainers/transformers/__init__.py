@@ -12,6 +12,7 @@ from typing import Any
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
 from shoal._support.worker_env import worker_env
+from shoal.trainers.transformers.sharding import watch_arguments
 
 _TRAIN = Patch(
     "`transformers.Trainer.train`",
@@ -24,6 +25,7 @@ _TRAIN = Patch(
 def install() -> None:
     """Wrap ``Trainer.train`` once the script has imported it."""
     after_import("transformers.trainer", _wrap_train)
+    watch_arguments()
 
 
 def _wrap_train(module: Any) -> None:

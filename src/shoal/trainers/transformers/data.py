@@ -105,6 +105,10 @@ class TrainingData:
         """Whether the loader's processes have not read the earlier batches, and so lack their draws."""
         return self._skipped > 0 and self._base.num_workers > 0
 
+    def may_have_drawn(self) -> bool:
+        """Return whether the last fetch may have used random numbers, which follow the size."""
+        return getattr(self._base, "num_workers", 0) > 0 or self._read() != self.readings["fetch"]
+
     def go_past(self, iterator: Iterator[Any], mark: Mark, batches: int) -> None:
         """Bring the iterator of :meth:`resume_epoch` to the step of ``mark``."""
         remaining = batches - self._skipped

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -32,6 +32,11 @@ _FRAMEWORKS = frozenset({"accelerate", "shoal", "torch", "transformers", *sys.st
 _LOAD_METHODS = ("_load_from_checkpoint", "_load_optimizer_and_scheduler")
 _TOTALS = ("current_flos", "_total_loss_scalar", "_globalstep_last_logged")
 _WEIGHT_LISTS = ("params", "param_names")
+_CHECKPOINTING_ATTRIBUTES = (
+    "_gradient_checkpointing_func",
+    "_require_grads_hook",
+    "_require_grads_hooks",
+)
 
 
 def list_tool_packages(trainer: Any) -> set[str]:
@@ -46,7 +51,7 @@ def find_objects(trainer: Any, *, is_sharded: bool) -> ScriptObjects:
     callbacks = name_by_class(filter(_keeps_state, trainer.callback_handler.callbacks))
     roots = {
         **({} if is_sharded else {MODEL: Root(trainer.model)}),
-        "state": Root(trainer.state, has_independent_attributes=True),
+        "state": Root(trainer.state, has_independent_attributes=True, has_long_logs=True),
         "control": Root(trainer.control, has_independent_attributes=True),
         "args": Root(trainer.args, has_independent_attributes=True),
         **{name: Root(callback) for name, callback in callbacks.items()},
@@ -57,7 +62,21 @@ def find_objects(trainer: Any, *, is_sharded: bool) -> ScriptObjects:
         "script": Root(script, [*special, "__warningregistry__"], has_independent_attributes=True),
     }
     skipped = (Dataset, DataLoader, ProgressCallback, *[nn.Module] * is_sharded)
-    return ScriptObjects(roots, list_tool_packages(trainer), (PretrainedConfig,), skipped)
+    packages = list_tool_packages(trainer)
+    return ScriptObjects(roots, packages, (PretrainedConfig,), skipped, _renews_checkpointing)
+
+
+def _renews_checkpointing(name: Any, old: dict[Any, Any], new: dict[Any, Any]) -> bool:
+    """TRL switches activation checkpointing off and on for each generation, which makes its functions anew."""
+    if name in _CHECKPOINTING_ATTRIBUTES:
+        return name in old and name in new
+    if not _is_input_hook(new.get(name, old.get(name))):
+        return False
+    return all(any(map(_is_input_hook, hooks.values())) for hooks in (old, new))
+
+
+def _is_input_hook(value: object) -> bool:
+    return inspect.isfunction(value) and value.__name__ == "make_inputs_require_grads"
 
 
 def _keeps_state(callback: object) -> bool:
@@ -114,6 +133,11 @@ def has_own_files(trainer: Any) -> bool:
     return any(name in vars(kind) for kind in classes for name in _LOAD_METHODS)
 
 
+def has_new_fsdp_optimizer(trainer: Any) -> bool:
+    """To save an optimizer that has no state yet, torch takes a step at a rate of 0, which Adam counts."""
+    return trainer.is_fsdp_enabled and not trainer.optimizer.state
+
+
 def write_checkpoint(trainer: Any, directory: Path, *, is_sharded: bool) -> None:
     """Have the framework write its checkpoint to ``directory``, and leave the trainer as it is.
 
@@ -132,6 +156,8 @@ def write_checkpoint(trainer: Any, directory: Path, *, is_sharded: bool) -> None
         stack.enter_context(patching(trainer, state=state, hp_search_backend=None))
         if not is_sharded:
             stack.enter_context(_as_single_process(trainer))
+        if has_new_fsdp_optimizer(trainer):
+            stack.callback(trainer.optimizer.state.clear)
         if is_sharded or has_own_files(trainer):
             type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
         else:
@@ -159,7 +185,9 @@ def _as_single_process(trainer: Any) -> Iterator[None]:
     with ExitStack() as stack:
         for state in filter(None, (trainer.args.distributed_state, trainer.accelerator.state)):
             stack.enter_context(patching(state, **alone, distributed_type=DistributedType.NO))
-        stack.enter_context(mock.patch.dict(os.environ, RANK="0", WORLD_SIZE="1"))
+        variables = {"RANK": "0", "WORLD_SIZE": "1"}
+        stack.callback(os.environ.update, {name: os.environ[name] for name in variables})
+        os.environ.update(variables)
         stack.callback(setattr, dist.group, "WORLD", world)
         dist.group.WORLD = None
         yield

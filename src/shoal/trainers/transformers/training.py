@@ -14,7 +14,6 @@ import functools
 import logging
 import os
 import sys
-import tempfile
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -46,6 +45,11 @@ from shoal.trainers.transformers.files import TrainerFiles
 
 _log = logging.getLogger(__name__)
 
+_OTHER_DRAWS = (
+    "The first step at this size has other values than its first attempt. That is right if the data set "
+    "or the collator draws random numbers."
+)
+
 _find_run = functools.cache(ScriptRun)
 
 
@@ -65,8 +69,7 @@ def run_training(
         set_worker_gpu(torch.cuda.current_device())
     run = _find_run()
     with ExitStack() as stack:
-        with file_events.unobserved():
-            tree = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-")))
+        tree = stack.enter_context(run.checkpoints.reserving_tree(worker_env.name))
         training = Training(trainer, run, run.open_saved(tree), stack)
         stack.callback(training.close)
         checkpoint = training.prepare(resume_from_checkpoint)
@@ -130,10 +133,19 @@ class Training:
         self._wrap(trainer, "_save_checkpoint", self._record_save)
         self._wrap(trainer, "_finalize_training", self._finish)
         if saved is not None and saved.point.place is not Place.BEGIN:
+            self._check_sharding(saved.point.common["is_sharded"])
             if not self._is_sharded:
                 self._wrap(trainer, "_load_from_checkpoint", self._load_as_at_first)
             return str(saved.tree / FRAMEWORK)
         return self._choose_own_checkpoint(requested)
+
+    def _check_sharding(self, was_sharded: bool) -> None:
+        if was_sharded != self._is_sharded:
+            raise UsageError(
+                f"The run's checkpoint is that of {'a sharded' if was_sharded else 'an unsharded'} "
+                "trainer, and this one cannot load it. Resume with the same --replica-size, FSDP and "
+                "DeepSpeed options as before, or start a new run."
+            )
 
     def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         method = getattr(owner, name)
@@ -172,6 +184,12 @@ class Training:
         has_trained_so = self._saved is not None and len(self._saved.point.marks) == size
         if plan.batches % size or (plan.size_reason and not has_trained_so):
             self._refuse_size(plan.size_reason)
+        if self._saved is None and self._peers.rank == 0:
+            trainer_link.record(
+                "note",
+                text=f"The script's set-up has seen a world size of {size}. If it computes its batch or "
+                f"its rate from that, start a new run with all {plan.size} workers.",
+            )
         arguments = plan.arguments | {"gradient_accumulation_steps": plan.batches // size}
         self._stack.enter_context(patching(trainer.args, **arguments))
         self._stack.enter_context(
@@ -279,7 +297,8 @@ class Training:
     def _begin_training(self) -> None:
         trainer, progress = self._trainer, trainer_link.progress
         self._objects = states.find_objects(trainer, is_sharded=self._is_sharded)
-        self._attributes = self._recovery.attributes = Attributes(self._objects)
+        optimized = [each for group in trainer.optimizer.param_groups for each in group["params"]]
+        self._attributes = self._recovery.attributes = Attributes(self._objects, optimized)
         self._data = TrainingData(trainer, states.list_tool_packages(trainer))
         if plans.has_stream_per_rank(trainer.callback_handler.train_dataloader, self._peers.size):
             self._keep_size("The stream of the trainer's data divides itself among the ranks.")
@@ -448,13 +467,15 @@ class Training:
         )
 
     def _reach(self, place: Place, marks: list[Mark]) -> None:
-        common = self._common | {"plan": dict(vars(self._plan))}
+        common = self._common | {"plan": dict(vars(self._plan)), "is_sharded": self._is_sharded}
         if place is Place.UPDATE:
             point = Point(place, self._count_steps() + 1, marks, common)
             self._recovery.reach(point, states.list_gradients(self._trainer.model))
             return
         if not self._is_sharded:
             common["rates"] = states.read_rates(self._trainer, self._objects)
+        else:
+            common["is_optimizer_new"] = states.has_new_fsdp_optimizer(self._trainer)
         self._recovery.reach(Point(place, self._count_steps(), marks, common))
 
     # After a restart
@@ -477,6 +498,8 @@ class Training:
                 f"The frozen weight {show_path(other[0])} is not the one that this run has trained with, "
                 "and its checkpoints do not hold it. Load the same base model, in the same precision."
             )
+        if point.common.get("is_optimizer_new"):
+            trainer.optimizer.state.clear()
         self._say_left(self._restore(point))
         if point.place is Place.FINISH:
             trainer.control.should_training_stop = False
@@ -527,7 +550,12 @@ class Training:
         if point.place is Place.FINISH:
             return result
         differences = self._compare_batches(point)
-        if differences and data.has_skipped_draws and len(point.marks) == self._peers.size:
+        is_resized = len(point.marks) != self._peers.size
+        if is_resized and any(self._peers.gather(data.may_have_drawn())):
+            if differences and self._peers.rank == 0:
+                trainer_link.record("note", text=_OTHER_DRAWS)
+            return result
+        if differences and data.has_skipped_draws and not is_resized:
             data.read_again(readings, batches, self._epoch)
             result = data.fetch(fetch, iterator)
             differences = self._compare_batches(point)
@@ -556,6 +584,8 @@ class Training:
     def _begin_repeated_step(self, point: Point) -> None:
         trainer = self._trainer
         self._is_muted = True
+        # The step's own hooks may have set these, and the loop would end after its first batch.
+        trainer.control.should_training_stop = trainer.control.should_epoch_stop = False
         self._common = point.common
         self._update = self._find_mark(point)["update"]
         self._norm = self._update["norm"]
