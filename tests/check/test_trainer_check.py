@@ -28,7 +28,7 @@ def test_a_tool_passes_and_is_ended_before_its_upload(check_tool):
 
 
 def test_a_value_that_a_restart_loses_is_named(check_tool):
-    code, report = check_tool("global")
+    code, report = check_tool("iterator")
     assert (code, report["scenario"]) == (1, "kills and a resume"), report
     (difference,) = report["differences"]
     assert difference["detail"].startswith("in count.json, steps differs: 12 in the reference")

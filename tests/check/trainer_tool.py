@@ -1,5 +1,6 @@
 """An unedited ``Trainer`` tool, with the habits that its arguments name."""
 
+import itertools
 import json
 import subprocess
 import sys
@@ -27,8 +28,7 @@ class SaveBest(TrainerCallback):
 
 class CountSteps(TrainerCallback):
     def on_step_end(self, args, state, control, **_):
-        global steps_seen
-        steps_seen += 1
+        next(counter)
         if "fails" in sys.argv and state.global_step == 3:
             raise ValueError("a bad step")
 
@@ -37,7 +37,7 @@ def make_rows(label):
     return [{"x": torch.ones(1), "labels": torch.tensor([label])}] * 16
 
 
-steps_seen = 0
+counter = itertools.count()
 model = Model(1, 1)
 if "unseeded" not in sys.argv:
     torch.nn.init.zeros_(model.weight)
@@ -68,8 +68,8 @@ trainer.add_callback(CountSteps())
 trainer.train()
 trainer.save_model()
 trainer.save_state()
-if "global" in sys.argv and trainer.is_world_process_zero():
-    Path("count.json").write_text(json.dumps({"steps": steps_seen}))
+if "iterator" in sys.argv and trainer.is_world_process_zero():
+    Path("count.json").write_text(json.dumps({"steps": next(counter)}))
 if "uploads" in sys.argv:
     if trainer.is_world_process_zero():
         subprocess.run(["touch", "uploaded"], check=True)

@@ -10,7 +10,7 @@ from tests.cuda import stand_in
 from tests.cuda.commands import ON_CUDA
 from tests.tools.job import Job
 from tests.tools.table import TOOLS
-from tests.tools.test_tools import assert_same_files, kill_and_resume, list_steps, shrink_and_grow
+from tests.tools.test_tools import assert_same_files, kill_and_resume, list_samples, shrink_and_grow
 from tests.tools.workspace import write_model
 
 pytestmark = ON_CUDA
@@ -62,6 +62,6 @@ def test_trl_leaves_torchruns_files_through_kills_and_a_resume(tmp_path, options
 @pytest.mark.timeout(3000)
 def test_trl_keeps_its_steps_through_a_shrink_and_a_growth(tmp_path):
     with create_jobs(tmp_path) as (job, reference):
-        shrink_and_grow(job)
-    assert list_steps(job) == list_steps(reference)
+        shrink_and_grow(job, GPUS)
+    assert list_samples(job) == list_samples(reference)
     assert list_devices(job) == {f"cuda:{gpu}" for gpu in range(GPUS)}

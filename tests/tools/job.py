@@ -99,7 +99,7 @@ class Job:
             path.unlink()
 
     def list_trained(self):
-        """Return the step, digest, rate and world size of each batch that has reached the weights."""
+        """Return the step, digests, rate and world size of each batch that has reached the weights."""
         return list(map(json.loads, (self.control / "trained.jsonl").read_text().splitlines()))
 
     def resize(self, workers, exit_code=0):

@@ -29,8 +29,15 @@ def list_warnings(job):
     return [line for line in job.output.splitlines() if WARNING.search(line)]
 
 
-def list_steps(job):
+def list_batches(job):
     return sorted((row["step"], row["rate"], row["batch"]) for row in job.list_trained())
+
+
+def list_samples(job):
+    """More workers than batches cut an epoch's last step into other batches."""
+    rows = job.list_trained()
+    assert all(row["samples"] for row in rows)
+    return sorted((row["step"], row["rate"], each) for row in rows for each in row["samples"])
 
 
 def kill_and_resume(job):
@@ -50,7 +57,7 @@ def kill_and_resume(job):
     job.wait()
 
 
-def shrink_and_grow(job, most_workers=4):
+def shrink_and_grow(job, most_workers):
     """Each size trains through an epoch's end, whose step is incomplete."""
     job.hold_all_steps()
     job.start("--adapt", "transformers", "--workers", "2")
@@ -81,7 +88,7 @@ def assert_same_files(job, reference):
     assert not faults, "\n".join(map(str, faults))
     outputs = [name for name in comparison.compared if name.startswith("out/")]
     assert sum(name.endswith(".safetensors") for name in outputs) >= 2
-    assert list_steps(job) == list_steps(reference), "A step was lost or repeated."
+    assert list_batches(job) == list_batches(reference), "A step was lost or repeated."
     assert list_warnings(job) == []
 
 
@@ -113,10 +120,13 @@ def test_two_kills_and_a_resume_leave_torchruns_files(job, reference):
 
 
 def test_a_shrink_and_a_growth_keep_each_steps_samples_and_rate(tool, job, reference):
+    most_workers = 4 if tool.name == "trl_sft" else 2
     if tool.keeps_size:
         ask_for_refused_shrink(job)
     else:
-        shrink_and_grow(job)
-    assert list_steps(job) == list_steps(reference)
-    assert {row["size"] for row in job.list_trained()} == ({2} if tool.keeps_size else {1, 2, 4})
+        shrink_and_grow(job, most_workers)
+    assert list_samples(job) == list_samples(reference)
+    assert {row["size"] for row in job.list_trained()} == (
+        {2} if tool.keeps_size else {1, 2, most_workers}
+    )
     assert list_warnings(job) == []

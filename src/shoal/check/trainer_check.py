@@ -38,9 +38,9 @@ DEFAULT_STEPS = 30
 DISTURBED = "kills and a resume"
 _FEWEST_STEPS = 4
 _LOST_AT_RESTART = (
-    "A restart loses what the script keeps outside its trainer, model and callbacks, such as a global "
-    "variable or its own generator, and repeats the code before train(). Keep such a value in an "
-    "attribute of a callback. A log of what each process did may differ without harm."
+    "A restart repeats the code before train(), and loses what shoal cannot see or store, such as a "
+    "closure, an iterator or another module's variable. Keep such a value in a plain attribute of a "
+    "callback. A log of what each process did may differ without harm."
 )
 _NOT_REPEATABLE = (
     "Two undisturbed runs of the script leave other weights or losses, so a restart cannot be "

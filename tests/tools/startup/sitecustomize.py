@@ -55,6 +55,19 @@ def digest(value):
     return value.tolist() if hasattr(value, "tolist") else value
 
 
+def list_samples(batch):
+    """Return a digest of each text, without its padding."""
+    if isinstance(batch, list):
+        return digest(batch)
+    samples = []
+    for name in [name for name in batch if name.endswith("input_ids")]:
+        masks = batch.get(name.replace("input_ids", "attention_mask"))
+        for row, tokens in enumerate(batch[name]):
+            text = tokens if masks is None else tokens[masks[row].bool()]
+            samples.append(digest({name: text}))
+    return samples
+
+
 def record_batches(module):
     """Append a rank's batches and rate to ``trained.jsonl`` once their step has been applied."""
     training_step = module.Trainer.training_step
@@ -63,7 +76,8 @@ def record_batches(module):
 
     def note_and_train(trainer, model, inputs, *args, **kwargs):
         rate = trainer.optimizer.param_groups[0]["lr"]
-        rows.append({"batch": digest(inputs), "rate": rate, "size": trainer.args.world_size})
+        data = {"batch": digest(inputs), "samples": list_samples(inputs)}
+        rows.append({**data, "rate": rate, "size": trainer.args.world_size})
         return training_step(trainer, model, inputs, *args, **kwargs)
 
     def write_and_end(callback, args, state, control, **kwargs):
