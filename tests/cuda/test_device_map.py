@@ -3,7 +3,7 @@
 from tests.cuda.commands import ON_CUDA
 from tests.cuda.job import NEVER, Job
 from tests.cuda.scripts import task
-from tests.cuda.test_training import assert_own_gpus, list_warnings
+from tests.cuda.test_training import HELD_BATCH, assert_own_gpus, list_warnings
 
 pytestmark = ON_CUDA
 LOAD = """\
@@ -19,8 +19,10 @@ def test_an_additional_worker_loads_it_on_its_own_gpu(tmp_path):
     task.make_llama().save_pretrained(tmp_path / "base")
     # With four batches in a step, a third worker has one to train.
     script = ["train.py", "--per_device_train_batch_size=6", "--gradient_accumulation_steps=2"]
+    # That option selects the elastic adapter. A restarted trainer has torchrun's ranks.
+    options = ["--workers=2", "--adapt=transformers", *HELD_BATCH.split()]
     job.hold(1)
-    with job.launch(3, ["--workers=2", "--adapt=transformers", *script]):
+    with job.launch(3, [*options, *script]):
         job.step_until_size(2)
         job.resize(3)
         assert_own_gpus(job.step_until_size(3))

@@ -13,6 +13,7 @@ import torch
 
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.launcher.rundir import read_events
+from shoal.trainers.attributes import show_path
 from tests.cuda.commands import ON_CUDA
 from tests.cuda.job import NEVER, Job
 from tests.cuda.scripts import task
@@ -20,7 +21,8 @@ from tests.cuda.scripts import task
 pytestmark = ON_CUDA
 
 # shoal's own warnings, Python's with a line of shoal's or of the script, and those of torch's C++ code.
-WARNING = re.compile(r"shoal (warning|error)|(src/shoal/\S+|\btrain)\.py:\d+: |\[[WE]\d+ \d")
+OWN_WARNING = re.compile(r"shoal (warning|error)|(src/shoal/\S+|\btrain)\.py:\d+: ")
+WARNING = re.compile(rf"{OWN_WARNING.pattern}|\[[WE]\d+ \d")
 LOST_DURING_JOIN = re.compile(r"Rendezvous failed: w\d+ is gone")
 LOST_SHARD = re.compile(r"The checkpoint at step (\d+) was not written: only 1 of 2 shards")
 HELD_BATCH = f"--global-batch {task.GLOBAL_BATCH}"
@@ -197,6 +199,7 @@ TRAININGS = {
         "classifier_trainer",
         f"--adapt transformers {OFTEN} train.py",
         variant=use_model("make_large_classifier()"),
+        lost_workers=2,
     ),
     "lightning-large": Training(
         "lightning_fit",
@@ -259,7 +262,10 @@ def is_about_a_kill(job, line):
 def list_warnings(job):
     logs = [job.output, *(path.read_text() for path in job.run_dir.glob("logs/*.log"))]
     lines = [line for log in logs for line in log.splitlines()]
-    return [line for line in lines if WARNING.search(line) and not is_about_a_kill(job, line)]
+    # With a restarted trainer, DDP and torch's own process group warn as under torchrun.
+    is_restarted = any(event.get("restarts_trainer") for event in read_events(job.run_dir))
+    pattern = OWN_WARNING if is_restarted else WARNING
+    return [line for line in lines if pattern.search(line) and not is_about_a_kill(job, line)]
 
 
 def test_a_prefetch_that_the_backward_pass_does_not_use_is_no_race(tmp_path, run_control):
@@ -289,7 +295,12 @@ def test_a_disturbed_run_ends_with_the_weights_of_torchrun(tmp_path, run_control
         assert list_warnings(job) == []
     if OFTEN in training.command:
         assert "checkpoint" in {event["kind"] for event in read_events(job.run_dir)}
-    if "--adapt" in training.command:
+    if "--adapt transformers" in training.command:
+        (path,) = max(job.run_dir.glob("checkpoints/step-*")).glob("*tensors.pt")
+        stored = list(map(show_path, torch.load(path, "cpu")))
+        assert stored and "model.layers.0.second.weight" not in stored
+        assert all(name.removeprefix("model.") in expected for name in stored)
+    elif "--adapt" in training.command:
         state = Checkpointer(job.run_dir / "checkpoints", every_seconds=None).load_newest()
         assert "layers.0.second.weight" in state["base_weights"]
 
