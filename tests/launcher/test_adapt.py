@@ -404,10 +404,9 @@ def test_a_refused_run_leaves_its_directory_to_the_suggested_command():
     refused = run_shoal("run", *options, "--adapt", "transformers", "wrapper.py")
     assert refused.returncode == 2
     adapted, restarted = (shlex.split(line)[1:] for line in list_commands(refused.stderr))
-    # Its process group has not started restart mode.
     untrained = run_shoal(*adapted)
     assert untrained.returncode == 2 and "without creating a transformers" in untrained.stderr
-    assert "Elastic mode" in untrained.stdout
+    assert "The trainer runs its own loop" in untrained.stdout
     finished = run_shoal(*restarted)
     assert finished.returncode == 0 and "size 2" in finished.stdout
 
