@@ -13,10 +13,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+from shoal.check.files.tolerances import differ_in_figures, get_last_name, is_rounding
 from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.spot.machines import Cloud
 from tests.whole_result.accepted import PARTIAL_MEANS
-from tests.whole_result.comparison import compare_runs
+from tests.whole_result.comparison import compare_exactly, compare_runs
 from tests.whole_result.launch import ISOLATE, build_environment
 
 TRL = (
@@ -25,6 +26,9 @@ TRL = (
 )
 TOOLS = {"lightning": ("lightning", ["lightning_project.py"]), "trl": ("transformers", TRL.split())}
 WARNING = re.compile(r"shoal(:? )(warning|error)|src/shoal/\S+\.py:\d+: ", re.IGNORECASE)
+RANDOM_STATES = "*/rng_state*.pth"  # one for each rank
+# Figures that the tool computes from the batches of each rank.
+COUNTED_BY_RANK = re.compile(r"(^|[/_])(entropy|mean_token_accuracy|epoch|total_flos)$")
 LOST_SUPERVISOR = "The supervisor is unreachable"
 
 
@@ -80,6 +84,13 @@ def lose_start(cloud):
     assert "training starts at step 0" in cloud.read_output("b")
 
 
+def depends_on_size(difference):
+    """At another size, each step keeps its samples and its rate. So weights and losses only round otherwise."""
+    name = get_last_name(difference)
+    is_counted_by_rank = differ_in_figures(difference) and bool(COUNTED_BY_RANK.search(name))
+    return is_rounding(difference) or is_counted_by_rank or name == "gradient_accumulation_steps"
+
+
 def check_messages(cloud):
     outputs = [cloud.read_output(path.stem) for path in sorted(cloud.directory.glob("*.log"))]
     lines = [line for output in outputs for line in output.splitlines()]
@@ -115,10 +126,13 @@ def main(arguments):
         cloud.delete_disks()
         faults = check_messages(cloud)
         # An empty directory has no object.
-        comparison = compare_runs(
-            reference, cloud.download(), accept=[PARTIAL_MEANS], ignore=["control"]
-        )
-    faults += map(str, comparison.differences)
+        results = cloud.download()
+    if cloud.restarts:
+        comparison = compare_exactly(reference, results, ignore=["control", RANDOM_STATES])
+        faults += [str(each) for each in comparison.differences if not depends_on_size(each)]
+    else:
+        comparison = compare_runs(reference, results, accept=[PARTIAL_MEANS], ignore=["control"])
+        faults += map(str, comparison.differences)
     print(f"Compared {len(comparison.compared)} files.")
     print(f"Uploaded {uploaded:,} bytes for {written:,} written: {uploaded / written:.2f}.")
     print(*faults, f"Faults: {len(faults)}", sep="\n")

@@ -12,9 +12,10 @@ from pathlib import Path
 from shoal._support.bucket import Bucket
 from shoal._support.bucket_keys import EXTERNAL_FILES, is_framework_checkpoint, is_script_output
 from tests.launcher.supervised import until
-from tests.whole_result.launch import build_environment
+from tests.whole_result.launch import Program, build_environment
 
 SECONDS = 300
+RESTART_SECONDS = 20
 # The options of the manual's command, other than those that name a machine's own address and GPUs.
 SPOT_COMMAND = "shoal run --auto-resume --run-dir {url} --adapt {framework} --world-size {size}"
 # All processes of a machine end with its first one.
@@ -37,6 +38,7 @@ class Cloud:
         self.machines = {}
         self.step = 0
         self._inputs = inputs
+        self.restarts = framework == "transformers"
         self._framework = framework
         self._program = program
         self._size = size
@@ -66,11 +68,16 @@ class Cloud:
             )
 
     def run_undisturbed(self):
-        """Train on one machine without a bucket, and return the directory that has the results."""
+        """Train on one machine without a bucket, and return the directory that has the results.
+
+        A restarted trainer's reference is torchrun itself.
+        """
         (results := self.directory / "undisturbed").mkdir()
         options = ["--no-report", "--run-dir", self.directory / "run", "--adapt", self._framework]
-        size = f"--workers={self._size}:{self._size}"
-        self._start("undisturbed", ["shoal", "run", *options, size], results)
+        command = ["shoal", "run", *options, f"--workers={self._size}:{self._size}"]
+        if self.restarts:
+            command = Program([], self._inputs, self._size).build_torchrun_command()
+        self._start("undisturbed", command, results)
         self.expect_exit("undisturbed", 0)
         results.rmdir()
         return (self.directory / "disk-undisturbed").rename(results)
@@ -111,11 +118,22 @@ class Cloud:
     def add(self, name):
         """Start a machine, and take steps until all machines train."""
         self.start(name)
-        self.wait_until(lambda: any(self.control.glob(f"ready-{name}-*")), f"{name}'s set-up")
-        while self._count_waiting() != len(self.machines):
-            time.sleep(1)  # Each step is a chance to join, and the run has only a few.
-            if self._count_waiting() != len(self.machines):
-                self.advance()
+        if not self.restarts:  # There, a new machine runs the set-up together with the others.
+            self.wait_until(lambda: any(self.control.glob(f"ready-{name}-*")), f"{name}'s set-up")
+        # Each step is a chance to join, and the run has only a few.
+        while not self._all_wait_within(RESTART_SECONDS if self.restarts else 1):
+            self.advance()
+
+    def _all_wait_within(self, seconds):
+        deadline = time.monotonic() + seconds
+
+        def all_wait():
+            return self._count_waiting() == len(self.machines)
+
+        self.wait_until(
+            lambda: all_wait() or time.monotonic() > deadline, "the next chance to join"
+        )
+        return all_wait()
 
     def add_after_loss_of_all(self, name):
         """Start a machine, and go back to the step from which it resumes."""

@@ -3,6 +3,7 @@
 The marks are directories, because shoal would upload a file that a worker writes.
 """
 
+import functools
 import os
 import runpy
 import time
@@ -19,14 +20,32 @@ def mark(name):
     (CONTROL / name).mkdir(exist_ok=True)
 
 
-def wait_before_each_step(module):
+def wait_before(step, size):
+    mark(f"step-{step}-of-{size}-{MACHINE}")
+    while not ((CONTROL / f"allow-{step}").exists() or (CONTROL / "allow-all").exists()):
+        time.sleep(0.02)
+
+
+def pace_trainer(module):
+    begin_step = module.CallbackHandler.on_step_begin
+
+    def wait_and_begin(handler, args, state, *others, **options):
+        wait_before(state.global_step, args.world_size)
+        return begin_step(handler, args, state, *others, **options)
+
+    module.CallbackHandler.on_step_begin = wait_and_begin
+
+
+def admit_joiners_at_once(module):
+    """Gathering them would take minutes."""
+    module.MAX_RESTART_SHARE = 1.0
+
+
+def pace_fleet(module):
     next_step = module.AllReduceStrategy.next_step
 
     def wait_and_begin(strategy):
-        step = strategy.session.progress.step
-        mark(f"step-{step}-of-{strategy.session.progress.workers}-{MACHINE}")
-        while not ((CONTROL / f"allow-{step}").exists() or (CONTROL / "allow-all").exists()):
-            time.sleep(0.02)
+        wait_before(strategy.session.progress.step, strategy.session.progress.workers)
         return next_step(strategy)
 
     module.AllReduceStrategy.next_step = wait_and_begin
@@ -68,7 +87,13 @@ def record_writes(_module):
     """Note each file that the tool writes, and its size before it goes. shoal's copies do not count."""
     from shoal._support.file_events import Action, add_observer
 
-    written, counted = set(), set()
+    counted, log = set(), CONTROL / f"writes-{MACHINE}"
+
+    @functools.cache
+    def list_written(_pid):
+        """A restarted rank removes what its predecessors have written."""
+        rows = log.read_text().splitlines() if log.exists() else []
+        return {row.removeprefix("new ") for row in rows if row.startswith("new ")}
 
     def record(change):
         path, source = change.path, str(change.source)
@@ -77,7 +102,8 @@ def record_writes(_module):
         name = str(path.relative_to(Path.cwd()))
         if name.startswith("runs/") or "/." in f"/{name}" or "/." in source:
             return
-        with (CONTROL / f"writes-{MACHINE}").open("a") as file:
+        written = list_written(os.getpid())
+        with log.open("a") as file:
             if change.action is not Action.WRITE and name in written and path.is_file():
                 status = path.stat()
                 if (name, status.st_mtime_ns) not in counted:  # A failed rename precedes a copy.
@@ -93,7 +119,10 @@ def record_writes(_module):
 
 
 if MACHINE != "undisturbed":
-    after_import("shoal.fleet.strategies.all_reduce", wait_before_each_step)
+    after_import("shoal.fleet.strategies.all_reduce", pace_fleet)
+    after_import("transformers.trainer_callback", pace_trainer)
+    after_import("shoal.launcher.supervisor.trainer_sizes", admit_joiners_at_once)
+    after_import("shoal.trainers.transformers.files", record_writes)
     after_import("shoal.integrations.shared.run", report_readiness)
     after_import("shoal.integrations.shared.run", record_writes)
     after_import("shoal._support.bucket", count_uploads)
