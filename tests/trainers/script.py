@@ -64,6 +64,7 @@ class Model(nn.Module):
         if "gather" in options and self.training:
             parts = [torch.empty_like(hidden) for _ in range(dist.get_world_size())]
             dist.all_gather(parts, hidden.detach())
+            parts[dist.get_rank()] = hidden
             hidden = hidden - torch.cat(parts).mean(0)
         logits = self.head(hidden)
         if self.training:

@@ -169,6 +169,12 @@ def test_a_loss_that_gathers_keeps_its_size(run, tmp_path):
 
 
 @pytest.mark.release_check
+def test_a_gather_is_named_if_the_run_starts_below_its_world_size(run, tmp_path):
+    job = Job(run, tmp_path, "gather", workers=0)
+    assert "through a gather" in job.launch(workers="1", options=["--world-size=2"], warnings=1)
+
+
+@pytest.mark.release_check
 def test_a_restart_names_the_rank_whose_loss_differs(run, tmp_path):
     job = Job(run, tmp_path, "native")
     job.launch("stop 0 on_step_end 5", exit_code=75)

@@ -51,8 +51,12 @@ class CollectiveWatch(TorchFunctionMode):
 
     def _wrap(self, method: Callable[..., Any], kind: str) -> Callable[..., Any]:
         @functools.wraps(method)
-        def follow_and_call(group: object, *args: Any, **kwargs: Any) -> Any:
+        def follow_and_call(group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
             self._note(args[:1], kind)
+            if kind == "gather" and group.size() == 1:
+                # For their gradients, scripts put their own features in place of the result's copy.
+                inputs = filter(is_dense, tree_leaves(args[1:2]))
+                self._note([each for each in inputs if each.dim() > 1], kind)
             if not self._is_following:  # Until now, compiled code has run as it does without shoal.
                 self._is_following = True
                 self._stack.enter_context(self)
