@@ -251,6 +251,7 @@ RESTARTED_TRAINER = (
             "_init_training_state _load_from_checkpoint _load_optimizer_and_scheduler _save_checkpoint "
             "_total_loss_scalar _tr_loss _train_batch_size",
             "trainer:": "skip_first_batches",
+            "training_args:TrainingArguments": "_setup_devices",
         },
     ),
     PrivateNames("accelerate", {"optimizer:AcceleratedOptimizer": "_is_overflow"}),

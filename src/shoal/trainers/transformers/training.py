@@ -136,6 +136,7 @@ class Training:
             self._check_sharding(saved.point.common["is_sharded"])
             if not self._is_sharded:
                 self._wrap(trainer, "_load_from_checkpoint", self._load_as_at_first)
+                self._wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
             return str(saved.tree / FRAMEWORK)
         return self._choose_own_checkpoint(requested)
 
@@ -171,6 +172,14 @@ class Training:
             load(self._plan.checkpoint, *args)
         if not is_runs or states.has_own_files(self._trainer):
             load(directory, *args)
+
+    def _load_optimizer(self, load: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """transformers 5.6 maps the state to a rank's ``cpu:0``, which ``torch.load`` refuses."""
+        with ExitStack() as stack:
+            if self._trainer.args.device.type == "cpu":
+                device = torch.device("cpu")
+                stack.enter_context(patching(self._trainer.args, _setup_devices=device))
+            load(*args, **kwargs)
 
     def _fit_to_size(self) -> None:
         trainer, plan, size = self._trainer, self._plan, self._peers.size
