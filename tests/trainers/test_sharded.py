@@ -88,11 +88,12 @@ def test_deepspeed_goes_back_only_after_a_crash(tmp_path):
     automatic = ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps")
     config = dict.fromkeys(automatic, "auto")
     config["zero_optimization"] = {"stage": 2, "reduce_bucket_size": 10_000}
-    options = f"--deepspeed {shlex.quote(json.dumps(config))}"
+    options = f"--use_cpu --deepspeed {shlex.quote(json.dumps(config))}"
     environment = os.environ | {"PYTHONPATH": str(DEEPSPEED)}
     job, reference = (FaultyJob(tmp_path / name, options, environment) for name in "ab")
+    reference.run_torchrun(2)
     job.run_shoal("--workers=2", "1:1:pass:term 0:3:pass:stop", exit_code=75)
     job.run_shoal("--workers=2 --resume", "1:6:sum:kill")
-    job.assert_same_files(reference.run_torchrun(2))
+    job.assert_same_files(reference)
     assert job.list_updates() == [1, 2, 3, 4, 5, 4, 5, 6, 7, 8]
     assert "can only train on 2 workers" in job.output

@@ -106,7 +106,6 @@ class Tool(Trainer):
 os._exit = exit_with_note
 parser = HfArgumentParser(TrainingArguments)
 parser.add_argument("--dropout", type=float, default=0.1)
-parser.add_argument("--lora", action="store_true")
 parser.set_defaults(
     output_dir="out",
     max_steps=8,
@@ -122,19 +121,15 @@ parser.set_defaults(
     load_best_model_at_end=True,
     disable_tqdm=True,
 )
-args, options = parser.parse_args_into_dataclasses()
-if args.deepspeed:
+if "--deepspeed" in sys.argv:
     import deepspeed
 
     deepspeed.ops.__compatible_ops__ = {}  # Its shared-memory kernel would take a minute to compile.
+args, options = parser.parse_args_into_dataclasses()
 torch.manual_seed(0)
 sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1}
 config = LlamaConfig(**sizes, num_attention_heads=2, attention_dropout=options.dropout)
 model = LlamaForCausalLM(config)
-if options.lora:
-    import peft
-
-    model = peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
 rows = torch.randint(8, (56, 8))
 rows[:, 0] = torch.arange(56)  # A row's first token is its number.
 texts = [{"input_ids": row, "labels": row} for row in rows]
