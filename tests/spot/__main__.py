@@ -110,6 +110,9 @@ def main(arguments):
     (directory / "store").mkdir(parents=True)
     create_inputs(arguments.tool, directory / "inputs")
     url, size = f"s3://{BUCKET}/first", 2 if arguments.short else 3
+    keeps_size = arguments.lost_start and arguments.tool == "trl"
+    if keeps_size:  # Trainer's evaluation loss depends on the size, and this run has one machine.
+        size = 1
     with serve_s3(directory / "store"):
         cloud = Cloud(directory, url, directory / "inputs", *TOOLS[arguments.tool], size)
         with contextlib.closing(cloud):
@@ -127,7 +130,10 @@ def main(arguments):
         faults = check_messages(cloud)
         # An empty directory has no object.
         results = cloud.download()
-    if cloud.restarts:
+    if keeps_size:
+        comparison = compare_exactly(reference, results, ignore=["control"])
+        faults += map(str, comparison.differences)
+    elif cloud.restarts:
         comparison = compare_exactly(reference, results, ignore=["control", RANDOM_STATES])
         faults += [str(each) for each in comparison.differences if not depends_on_size(each)]
     else:
