@@ -121,7 +121,7 @@ class TrainerFiles:
         # A rank that does not see rank 0's disk has not noticed a new best checkpoint.
         previous = self._best
         best = self._peers.gather(self._identify_best())[0]
-        self._best = best and _Best(*best)
+        self._best = None if best is None else _Best(*best)
         checkpoint = self._use_best()
         if checkpoint is not None and self._best != previous:
             self._share(checkpoint)
