@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from shoal.check.files.tolerances import differ_in_figures, get_last_name, is_rounding
+from shoal.check.files.tolerances import is_rounding
 from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.spot.machines import Cloud
 from tests.whole_result.accepted import PARTIAL_MEANS
@@ -27,8 +27,6 @@ TRL = (
 TOOLS = {"lightning": ("lightning", ["lightning_project.py"]), "trl": ("transformers", TRL.split())}
 WARNING = re.compile(r"shoal(:? )(warning|error)|src/shoal/\S+\.py:\d+: ", re.IGNORECASE)
 RANDOM_STATES = "*/rng_state*.pth"  # one for each rank
-# Figures that the tool computes from the batches of each rank.
-COUNTED_BY_RANK = re.compile(r"(^|[/_])(entropy|mean_token_accuracy|epoch|total_flos)$")
 LOST_SUPERVISOR = "The supervisor is unreachable"
 
 
@@ -84,13 +82,6 @@ def lose_start(cloud):
     assert "training starts at step 0" in cloud.read_output("b")
 
 
-def depends_on_size(difference):
-    """At another size, each step keeps its samples and its rate. So weights and losses only round otherwise."""
-    name = get_last_name(difference)
-    is_counted_by_rank = differ_in_figures(difference) and bool(COUNTED_BY_RANK.search(name))
-    return is_rounding(difference) or is_counted_by_rank or name == "gradient_accumulation_steps"
-
-
 def check_messages(cloud):
     outputs = [cloud.read_output(path.stem) for path in sorted(cloud.directory.glob("*.log"))]
     lines = [line for output in outputs for line in output.splitlines()]
@@ -110,9 +101,6 @@ def main(arguments):
     (directory / "store").mkdir(parents=True)
     create_inputs(arguments.tool, directory / "inputs")
     url, size = f"s3://{BUCKET}/first", 2 if arguments.short else 3
-    keeps_size = arguments.lost_start and arguments.tool == "trl"
-    if keeps_size:  # Trainer's evaluation loss depends on the size, and this run has one machine.
-        size = 1
     with serve_s3(directory / "store"):
         cloud = Cloud(directory, url, directory / "inputs", *TOOLS[arguments.tool], size)
         with contextlib.closing(cloud):
@@ -130,12 +118,9 @@ def main(arguments):
         faults = check_messages(cloud)
         # An empty directory has no object.
         results = cloud.download()
-    if keeps_size:
-        comparison = compare_exactly(reference, results, ignore=["control"])
-        faults += map(str, comparison.differences)
-    elif cloud.restarts:
+    if cloud.restarts:
         comparison = compare_exactly(reference, results, ignore=["control", RANDOM_STATES])
-        faults += [str(each) for each in comparison.differences if not depends_on_size(each)]
+        faults += [str(each) for each in comparison.differences if not is_rounding(each)]
     else:
         comparison = compare_runs(reference, results, accept=[PARTIAL_MEANS], ignore=["control"])
         faults += map(str, comparison.differences)
