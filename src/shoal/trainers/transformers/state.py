@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -49,12 +50,15 @@ def find_objects(trainer: Any, *, is_sharded: bool) -> ScriptObjects:
     script = sys.modules["__main__"]
     special = [name for name in vars(script) if name.startswith("__")]
     callbacks = name_by_class(filter(_keeps_state, trainer.callback_handler.callbacks))
+    optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
     roots = {
         **({} if is_sharded else {MODEL: Root(trainer.model)}),
         "state": Root(trainer.state, has_independent_attributes=True, has_long_logs=True),
         "control": Root(trainer.control, has_independent_attributes=True),
         "args": Root(trainer.args, has_independent_attributes=True),
         **{name: Root(callback) for name, callback in callbacks.items()},
+        # Named and not entered: the framework saves it, and in fp16 replaces its `step` in every update.
+        "accelerator": Root(SimpleNamespace(optimizer=optimizer), ["optimizer"]),
         "compute_metrics": Root(trainer.compute_metrics),
         "compute_loss_func": Root(trainer.compute_loss_func),
         "data_collator": Root(trainer.data_collator),
