@@ -44,7 +44,8 @@ def patching(obj: object, **attributes: object) -> Iterator[None]:
     replacement, kind = _Replacement(obj, functions, before), type(obj)
 
     def restore() -> None:
-        for name in attributes.keys() - before:  # The others keep their place, which a pickle shows.
+        # The others keep their place, which a pickle shows.
+        for name in attributes.keys() - before:
             del vars(obj)[name]
         vars(obj).update(before)
         if functions:
