@@ -255,6 +255,13 @@ RESTARTED_TRAINER = (
         },
     ),
     PrivateNames("accelerate", {"optimizer:AcceleratedOptimizer": "_is_overflow"}),
+    PrivateNames(
+        "transformers.modeling_utils",
+        {
+            ":PreTrainedModel": "_gradient_checkpointing_func _require_grads_hook _require_grads_hooks"
+        },
+        "If activation checkpointing is switched during training, a restart leaves the model's attributes.",
+    ),
 )
 TRANSFORMER_BLOCKS = PrivateNames(
     "transformers.modeling_utils",
