@@ -39,6 +39,11 @@ class Key(NamedTuple):
     path: str
     part: str | int = ""
 
+    @property
+    def plain(self) -> tuple[str, str, str | int]:
+        """A checkpoint holds no class of shoal's."""
+        return self.owner, self.path, self.part
+
 
 Entries = dict[tuple[str, str, str | int], bytes | str]
 
@@ -121,8 +126,10 @@ class Attributes:
         for block in filter(_Block.has_changed, self._blocks):
             for node, old in block.copies.items():
                 new = block.copies[node] = _copy(node)
-                compare = self._compare_dicts if isinstance(new, dict) else self._compare_lists
-                compare(node, old, new, outdated)
+                if isinstance(new, dict):
+                    self._compare_dicts(node, old, new, outdated)
+                else:
+                    self._compare_lists(node, old, new, outdated)
         for key, items in outdated.items():
             self._store(key, items)
         self._scan_tensors()
@@ -144,10 +151,10 @@ class Attributes:
             label = self._objects.label(name)
             key = Key(node.find_owner(name), node.path, label or "[?]")
             if label is None:
-                self.entries[tuple(key)] = "a key without a name"
+                self.entries[key.plain] = "a key without a name"
                 continue
             if type(name) is type(new.get(name)) is str and is_credential(name, new[name]):
-                self.entries[tuple(key)] = "a secret"
+                self.entries[key.plain] = "a secret"
                 continue
             if type(new.get(name)) is bool and key not in self.entries and node.root is not None:
                 self._flags += [key] if not node.root.has_independent_attributes else []
@@ -180,12 +187,12 @@ class Attributes:
             stored = pickles.dump(items, name, self._objects, self._weight_shapes)
         except pickles.Unstorable as error:
             self._has_model_failed |= key.owner == MODEL and not self._is_left(MODEL)
-            self.entries[tuple(key)] = str(error)
+            self.entries[key.plain] = str(error)
             if isinstance(error.value, RemovableHandle):  # Its owner will register the hook again.
                 self.entries[MODEL, MODEL, " "] = f"a hook of {key.owner}"
             return
         self._owner_bytes[key.owner] += len(stored.data) - len(self.entries.get(key, ""))
-        self.entries[tuple(key)] = stored.data
+        self.entries[key.plain] = stored.data
         if stored.shared:
             self._new_shared[key] = stored.shared
         # A log's earlier rows do not change, and would make each scan slower than the last.
@@ -288,7 +295,7 @@ class Attributes:
                 pieces.setdefault(key.path, {})[key.part] = values[key]
             else:
                 _restore_item(self._objects.nodes[key.path], *values[key])
-            self.entries[tuple(key)] = data
+            self.entries[key.plain] = data
         for path, found in pieces.items():
             items = itertools.chain.from_iterable(found[number] for number in sorted(found))
             _restore_items(self._objects.nodes[path], items)

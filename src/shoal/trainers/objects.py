@@ -178,7 +178,7 @@ class ScriptObjects:
                 node = self.nodes[path] = Node(path, owner, vars(value))
                 pending += [*self._list_items(node), *self._list_shared(node, kind)]
 
-    def _list_items(self, node: Node) -> Iterator[tuple[str, str, object]]:
+    def _list_items(self, node: Node) -> Iterator[tuple[str, str, Any]]:
         container = node.container
         if isinstance(container, dict):
             ignored = node.root.ignored if node.root else ()
@@ -189,7 +189,7 @@ class ScriptObjects:
             for index, value in enumerate(container):
                 yield f"{node.path}[{index}]", node.owner, value
 
-    def _list_shared(self, node: Node, kind: type) -> Iterator[tuple[str, str, object]]:
+    def _list_shared(self, node: Node, kind: type) -> Iterator[tuple[str, str, Any]]:
         """Yield the containers that the script's own classes hold for all their objects."""
         for base in kind.__mro__:
             if self.is_own(str(base.__module__)):

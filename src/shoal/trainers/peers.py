@@ -18,6 +18,7 @@ from torch import Tensor
 
 from shoal._support import file_events
 from shoal._support.progress import note_progress
+from shoal._support.torch_internals import c10d
 from shoal._support.worker_env import worker_env
 from shoal.distributed.elastic.process_group import GlooEndpoint
 from shoal.distributed.transfer.sockets import any_closed
@@ -45,7 +46,7 @@ class Peers:
         self._connections: dict[int, str] = {}
         if self.size > 1:
             world: Any = dist.group.WORLD
-            store = dist.PrefixStore("shoal", world.get_group_store())
+            store = c10d.PrefixStore("shoal", world.get_group_store())
             endpoint = GlooEndpoint(worker_env.advertised_host, _LIMIT.total_seconds())
             self._group: Any = endpoint.connect(store, self.rank, self.size, lambda: None)
             self._connections = endpoint.connections(set(self.gather(endpoint.port)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -140,8 +140,8 @@ class FirstSizeBatches(BatchSamplerShard):
 
     def set_epoch(self, epoch: int) -> None:
         """At a size of 1, Accelerate calls the batch sampler's directly."""
-        if hasattr(self.batch_sampler, "set_epoch"):
-            self.batch_sampler.set_epoch(epoch)
+        if set_epoch := getattr(self.batch_sampler, "set_epoch", None):
+            set_epoch(epoch)
 
     def _create_shard(self, rank: int) -> BatchSamplerShard:
         size, is_even = self._first_size, self.even_batches
@@ -150,7 +150,7 @@ class FirstSizeBatches(BatchSamplerShard):
     def __len__(self) -> int:
         return math.ceil(len(self._create_shard(0)) * self._first_size / self.num_processes)
 
-    def __iter__(self) -> Iterator[list[Any]]:
+    def __iter__(self) -> Generator[list[Any]]:
         size = self.num_processes
         for step in itertools.batched(self._list_first_batches(), self._step_batches):
             batches = _cut(step, len(step) + -len(step) % size) if len(step) % size else step

@@ -116,7 +116,7 @@ class Training:
 
     # Before the loop
 
-    def prepare(self, requested: str | bool | None) -> str | None:
+    def prepare(self, requested: str | bool | None) -> str | bool | None:
         """Set the trainer up for this size, and return the checkpoint that it has to resume from."""
         trainer, saved = self._trainer, self._saved
         self._fit_to_size()
@@ -153,7 +153,7 @@ class Training:
         wrapped = functools.update_wrapper(functools.partial(wrapper, method), method)
         self._stack.enter_context(patching(owner, **{name: wrapped}))
 
-    def _choose_own_checkpoint(self, requested: Any) -> str | None:
+    def _choose_own_checkpoint(self, requested: Any) -> Any:
         """The script's ``resume_from_checkpoint`` counts only at the training's first start."""
         plan = self._plan
         if self._saved is not None and (plan.checkpoint is None or os.path.isdir(plan.checkpoint)):
@@ -269,7 +269,12 @@ class Training:
         recovery = self._recovery
         # The script may catch its error, and then free the model.
         save = weakref.WeakMethod(recovery.save_after_failure)
-        trainer_link.on_script_error = lambda: (save() or list)()
+
+        def save_unless_freed() -> None:
+            if method := save():
+                method()
+
+        trainer_link.on_script_error = save_unless_freed
         with recovery.interrupts.listening(recovery.hand_over):
             try:
                 try:
