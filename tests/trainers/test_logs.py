@@ -41,6 +41,7 @@ def rewind(logs, *marks, end_setup=lambda: None):
         end_setup()
         with file_events.unobserved():
             plan.apply(Path("run/other_versions").resolve())
+    logs.continue_events(plan)
     logs.inherit(marks)
 
 
@@ -184,7 +185,12 @@ def test_event_files_have_each_row_once_and_another_runs_stay():
     with attempt() as logs, contextlib.closing(write(-1)) as writer:
         rewind(logs, mark)
         writer.add_event(Event(step=3))
+        mark = logs.mark()
+        writer.add_event(Event(step=4))
+    with attempt() as logs, contextlib.closing(write(-1)) as writer:
+        rewind(logs, mark)
+        writer.add_event(Event(step=4))
     files = [list(LegacyEventFileLoader(str(path)).Load()) for path in Path("board").iterdir()]
     assert all(events[0].file_version for events in files)
     steps = sorted([event.step for event in events[1:]] for events in files)
-    assert steps == [[-1, 1, 2], [3], [100]]
+    assert steps == [[-1, 1, 2, 3, 4], [100]]

@@ -30,6 +30,7 @@ TESTED_VERSIONS = {
     "omegaconf": "2.4",
     "pytorch_lightning": "2.6",
     "safetensors": "0.8",
+    "tensorboard": "2.22",
     "tensorboardX": "2.6",
     "torch": "2.16",
     "torchdata": "0.11",
@@ -188,6 +189,11 @@ OMEGACONF = PrivateNames(
     "omegaconf",
     {":DictConfig": "_content", ":ValueNode": "_val"},
     "shoal does not notice that training changes a configuration.",
+)
+EVENT_WRITER = PrivateNames(
+    "tensorboard.summary.writer.event_file_writer",
+    {":EventFileWriter": "_general_file_writer"},
+    "Each restart begins another TensorBoard file.",
 )
 TENSORBOARDX = PrivateNames(
     "tensorboardX",

@@ -180,6 +180,9 @@ class RunFiles:
             end_setup()
             peers.gather(None)
             self.take_turns(peers, lambda: self._go_back(rewind, peers, step_save))
+        removed = self.logs.continue_events(rewind)
+        if removed and worker_env.bucket_url:
+            bucket_files.delete_later(list(map(bucket_files.name_key, removed)))
         if peers.rank == 0:
             self.logs.inherit(marks)
             self._is_primary = True
@@ -208,9 +211,8 @@ class RunFiles:
         if not worker_env.bucket_url:
             return
         for path in cut:
-            if (
-                peers.rank != 0
-            ):  # A former primary's copy must not replace the log that rank 0 continues.
+            # A former primary's copy must not replace the log that rank 0 continues.
+            if peers.rank != 0:
                 bucket_files.note_copy(path, path)
             elif not path.exists():  # This machine's launcher may never have seen it.
                 bucket_files.delete_later([bucket_files.name_key(path)])

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal._support import file_events
+from shoal._support import file_events, private_names
 from shoal._support.bucket_keys import is_hidden, is_scratch, is_script_output
 from shoal._support.file_events import Action, Change
 from shoal._support.file_versions import is_log, list_open_writers, name_version
@@ -379,6 +379,36 @@ class Logs:
         if marks:
             rewind.new_events = set(filter(_has_events, own.keys() - rewind.extents.keys()))
         return rewind
+
+    def continue_events(self, rewind: Rewind) -> list[Path]:
+        """After ``rewind``, let TensorBoard's writers append to the run's files. Return their own, removed.
+
+        Some tools read only one file of a directory. A writer keeps its own if it is unclear which it would
+        continue, or if this machine lacks that.
+        """
+        removed: list[Path] = []
+        for writer in list(self._event_writers):
+            private_names.EVENT_WRITER.check()
+            file: Any = getattr(writer, "_general_file_writer", None)
+            if not hasattr(file, "filename"):  # TensorFlow's is native.
+                continue
+            own = Path(os.path.realpath(os.fsdecode(file.filename)))
+            new = [path for path in rewind.new_events if path.parent == own.parent]
+            earlier = [
+                (path, extent)
+                for path, extent in rewind.extents.items()
+                if extent and _has_events(path) and path.parent == own.parent
+            ]
+            if new != [own] or len(earlier) != 1:
+                continue
+            ((path, extent),) = earlier
+            with file_events.unobserved():
+                if measure(path) == extent:
+                    self._add(path, extent)
+                    file.filename = os.fsencode(path)
+                    own.unlink(missing_ok=True)
+                    removed.append(own)
+        return removed
 
     @contextlib.contextmanager
     def keeping_files_open(self) -> Iterator[None]:
