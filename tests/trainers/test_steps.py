@@ -4,11 +4,11 @@ import itertools
 
 import pytest
 import torch
-from accelerate.data_loader import BatchSamplerShard
-from torch.utils.data import BatchSampler
+from accelerate.data_loader import BatchSamplerShard, prepare_data_loader
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from shoal.trainers.first_step import compare_batches, compare_losses, digest_batch
-from shoal.trainers.transformers.plan import FirstSizeBatches
+from shoal.trainers.transformers.plan import FirstSizeBatches, explain_own_shares
 
 
 def list_steps(shards, accumulation):
@@ -25,6 +25,16 @@ def test_each_step_has_the_samples_that_accelerate_gives_the_first_size(samples,
     first = [BatchSamplerShard(batches, 2, rank) for rank in range(2)]
     other = [FirstSizeBatches(batches, 2, 4, size, rank) for rank in range(size)]
     assert list_steps(other, 4 // size) == list_steps(first, 2)
+
+
+def test_only_a_loader_that_accelerate_has_divided_can_change_its_size():
+    rows = range(9)
+    prepared = prepare_data_loader(
+        DataLoader(rows), num_processes=2, process_index=0, dispatch_batches=False
+    )
+    assert explain_own_shares(prepared, 2) == ""
+    own = DataLoader(rows, sampler=DistributedSampler(rows, 2, 0))
+    assert "own loader" in explain_own_shares(own, 2)
 
 
 def digest(*rows):

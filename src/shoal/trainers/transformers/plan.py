@@ -94,13 +94,19 @@ def _count_samples(trainer: Any) -> int:
     return trainer._train_batch_size * args.gradient_accumulation_steps * args.world_size
 
 
-def has_stream_per_rank(loader: Any, size: int) -> bool:
-    """Return whether the stream itself decides which samples a rank gets, as by its files."""
-    dataset = getattr(loader, "dataset", None)
-    is_divided = isinstance(loader, DataLoaderDispatcher) or isinstance(
+def explain_own_shares(loader: Any, size: int) -> str:
+    """Return why Accelerate does not decide which samples a rank gets, or an empty string."""
+    if isinstance(loader, DataLoaderDispatcher):
+        return ""
+    if not isinstance(loader, DataLoaderShard):
+        return "The trainer's own loader divides the data among the ranks."
+    dataset = loader.dataset
+    is_own_stream = isinstance(dataset, IterableDataset) and not isinstance(
         dataset, IterableDatasetShard
     )
-    return isinstance(dataset, IterableDataset) and size > 1 and not is_divided
+    if is_own_stream and size > 1:  # as by its files
+        return "The stream of the trainer's data divides itself among the ranks."
+    return ""
 
 
 def keep_first_batches(loader: Any, plan: Plan, size: int, rank: int, *, is_even: bool) -> None:

@@ -314,8 +314,9 @@ class Training:
         optimized = [each for group in trainer.optimizer.param_groups for each in group["params"]]
         self._attributes = self._recovery.attributes = Attributes(self._objects, optimized)
         self._data = TrainingData(trainer, states.list_tool_packages(trainer))
-        if plans.has_stream_per_rank(trainer.callback_handler.train_dataloader, self._peers.size):
-            self._keep_size("The stream of the trainer's data divides itself among the ranks.")
+        loader = trainer.callback_handler.train_dataloader
+        if reason := plans.explain_own_shares(loader, self._peers.size):
+            self._keep_size(reason)
         if self._pending is None:
             self._files.begin()
             marks = self._recovery.exchange({"files": self._files.state()})
