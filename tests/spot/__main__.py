@@ -13,20 +13,22 @@ import subprocess
 import sys
 from pathlib import Path
 
-from shoal.check.files.tolerances import is_rounding
+from shoal.check.files.tolerances import differ_in_figures, get_last_name, is_random_state_file
 from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.spot.machines import Cloud
 from tests.whole_result.accepted import PARTIAL_MEANS
-from tests.whole_result.comparison import compare_exactly, compare_runs
+from tests.whole_result.comparison import compare_runs
 from tests.whole_result.launch import ISOLATE, build_environment
 
+# With this padding and this evaluation batch, TRL's own counts and means of an evaluation are equal under
+# torchrun at each size.
 TRL = (
     "-m trl.scripts.sft --config sft.yaml --num_train_epochs 6 --use_peft --lora_dropout 0 "
-    "--lora_r 64 --load_best_model_at_end --report_to tensorboard"
+    "--lora_r 64 --load_best_model_at_end --report_to tensorboard "
+    "--pad_to_multiple_of 32 --per_device_eval_batch_size 6"
 )
 TOOLS = {"lightning": ("lightning", ["lightning_project.py"]), "trl": ("transformers", TRL.split())}
 WARNING = re.compile(r"shoal(:? )(warning|error)|src/shoal/\S+\.py:\d+: ", re.IGNORECASE)
-RANDOM_STATES = "*/rng_state*.pth"  # one for each rank
 LOST_SUPERVISOR = "The supervisor is unreachable"
 
 
@@ -82,6 +84,14 @@ def lose_start(cloud):
     assert "training starts at step 0" in cloud.read_output("b")
 
 
+def is_one_ranks(difference):
+    """``Trainer`` saves each present rank's generators, and ends its ``train_loss`` with rank 0's losses."""
+    name = get_last_name(difference).removeprefix("train/")
+    return is_random_state_file(difference) or (
+        name == "train_loss" and differ_in_figures(difference)
+    )
+
+
 def check_messages(cloud):
     outputs = [cloud.read_output(path.stem) for path in sorted(cloud.directory.glob("*.log"))]
     lines = [line for output in outputs for line in output.splitlines()]
@@ -118,12 +128,8 @@ def main(arguments):
         faults = check_messages(cloud)
         # An empty directory has no object.
         results = cloud.download()
-    if cloud.restarts:
-        comparison = compare_exactly(reference, results, ignore=["control", RANDOM_STATES])
-        faults += [str(each) for each in comparison.differences if not is_rounding(each)]
-    else:
-        comparison = compare_runs(reference, results, accept=[PARTIAL_MEANS], ignore=["control"])
-        faults += map(str, comparison.differences)
+    comparison = compare_runs(reference, results, accept=[PARTIAL_MEANS], ignore=["control"])
+    faults += [str(each) for each in comparison.differences if not is_one_ranks(each)]
     print(f"Compared {len(comparison.compared)} files.")
     print(f"Uploaded {uploaded:,} bytes for {written:,} written: {uploaded / written:.2f}.")
     print(*faults, f"Faults: {len(faults)}", sep="\n")

@@ -151,12 +151,17 @@ class Cloud:
                 return "last" not in key or stored.time + 1 >= status.st_mtime
             return stored.size_bytes >= status.st_size
 
+        def is_rotated(key):
+            """Only rank 0 deletes old checkpoints, so other machines keep their file of random states."""
+            return "/rng_state_" in key and f" {key}\n" in (self.control / "uploads").read_text()
+
         def is_stored():
             objects = self.bucket.list(EXTERNAL_FILES)
             return all(
                 key in objects and is_current(objects[key], key, status)
                 for name in self.machines
                 for key, status in self._list_linked(self.directory / f"disk-{name}")
+                if key in objects or not is_rotated(key)
             )
 
         self.wait_until(is_stored, "the uploads", 60)
@@ -214,9 +219,13 @@ class Cloud:
         written = 0
         for path in self.control.glob("writes-*"):
             disk = self.directory / path.name.replace("writes", "disk")
-            files = {disk / name for size, name in read(path) if size == "new"}
-            written += sum(file.stat().st_size for file in files if file.is_file())
-            written += sum(int(size) for size, _ in read(path) if size != "new")
+            rows = read(path)
+            files = {name: disk / name for size, name in rows if size == "new"}
+            kept = {name: file.stat().st_size for name, file in files.items() if file.is_file()}
+            gone = [(name, int(size)) for size, name in rows if size.isdigit()]
+            sizes = dict(gone) | kept
+            written += sum(kept.values()) + sum(size for _, size in gone)
+            written += sum(sizes.get(name, 0) for size, name in rows if size == "again")
         return sum(int(size) for size, key in uploads if _is_scripts(key)), written
 
     def close(self):

@@ -11,7 +11,7 @@ class Tool:
         environment: Where `make test-tools` installs it. Those in ``ADDITIONS`` extend the tests' own.
         program: What follows the options of `shoal run` or torchrun in the manual.
         arguments: Further ones, which the manual leaves to the reader.
-        keeps_size: Its trainer keeps batches between steps, or has its own loader, so a run cannot be resized.
+        keeps_size: Its trainer keeps batches between steps, so a run cannot be resized.
     """
 
     name: str
@@ -38,7 +38,6 @@ TOOLS = (
         "swift",
         "-m swift.cli.sft --model model --dataset data/instructions.json --output_dir out",
         SWIFT_ARGUMENTS,
-        keeps_size=True,
     ),
     Tool("axolotl", "axolotl", "-m axolotl.cli.train axolotl.yaml"),
     Tool("sentence_transformers", "sentence-transformers", "embeddings.py"),

@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
 from transformers import (
     EarlyStoppingCallback,
     Trainer,
@@ -72,6 +73,14 @@ class Model(nn.Module):
         if self.score_name is None:
             self.score, self.score_name = nn.functional.l1_loss, "absolute"
         return {"loss": self.score(logits, labels), "logits": logits}
+
+
+class CountingModel(Model):
+    """Like a language model, it leaves out some labels, and divides by the number of the others."""
+
+    def forward(self, x, labels, number=None, **counts):
+        errors = (self.head(self.base(x)) - labels)[labels != -100]
+        return {"loss": errors.square().sum() / counts["num_items_in_batch"]}
 
 
 class Notes(TrainerCallback):
@@ -133,7 +142,18 @@ for kind in (Notes, Changes, Disturb):
             setattr(kind, name, forward_to_note(name))
 
 
+class OwnLoader(DataLoader):
+    def set_epoch(self, epoch):
+        self.sampler.set_epoch(epoch)
+
+
 class Tool(Trainer):
+    def get_train_dataloader(self):
+        if "sampler" not in options:
+            return super().get_train_dataloader()
+        share = DistributedSampler(self.train_dataset)
+        return OwnLoader(self.train_dataset, 2, sampler=share, collate_fn=self.data_collator)
+
     def training_step(self, model, inputs, *args):
         row = self.state.global_step + steps_before, self._get_learning_rate(), inputs["number"]
         with open(".samples", "a") as file:
@@ -170,11 +190,12 @@ def add_noise(features):
 
 
 def make_trainer(name, epochs):
-    world_size = int(os.environ["WORLD_SIZE"])
+    world_size = 2 if "counted" in options else int(os.environ["WORLD_SIZE"])
     args = TrainingArguments(
         f"out/{name}",
         use_cpu=True,
         per_device_train_batch_size=2,
+        per_device_eval_batch_size=3 if "counted" in options else 8,
         gradient_accumulation_steps=1 if "single" in options else 2,
         num_train_epochs=epochs,
         max_steps=4 * epochs if "stream" in options else -1,
@@ -211,7 +232,11 @@ if __name__ == "__main__":
     ]
     if "grouped" in options:
         rows = [row | {"input_ids": [row["number"]] * 3} for row in rows]
-    model, notes, average, steps_before = Model(), Notes(), Average(), 0
+    if "counted" in options:
+        for row in rows:
+            row["labels"] = row["labels"].repeat(4).masked_fill(row["x"] < row["x"][0], -100)
+    model = CountingModel() if "counted" in options else Model()
+    notes, average, steps_before = Notes(), Average(), 0
     epochs = int(Path(".epochs").read_text()) if Path(".epochs").exists() else 4
     results = []
     for name in ["first", "second"] if "twice" in options else ["only"]:

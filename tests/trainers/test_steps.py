@@ -1,14 +1,20 @@
 """A step's samples at another size, and the comparison of a step with its first attempt."""
 
 import itertools
+from contextlib import contextmanager
 
 import pytest
 import torch
 from accelerate.data_loader import BatchSamplerShard, prepare_data_loader
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SubsetRandomSampler
 
 from shoal.trainers.first_step import compare_batches, compare_losses, digest_batch
-from shoal.trainers.transformers.plan import FirstSizeBatches, explain_own_shares
+from shoal.trainers.transformers.batches import (
+    FirstSizeBatches,
+    OwnSamplerBatches,
+    explain_own_shares,
+)
+from shoal.trainers.transformers.plan import Plan
 
 
 def list_steps(shards, accumulation):
@@ -27,14 +33,51 @@ def test_each_step_has_the_samples_that_accelerate_gives_the_first_size(samples,
     assert list_steps(other, 4 // size) == list_steps(first, 2)
 
 
-def test_only_a_loader_that_accelerate_has_divided_can_change_its_size():
+def test_only_a_loader_with_a_batch_sampler_can_change_its_size():
     rows = range(9)
     prepared = prepare_data_loader(
         DataLoader(rows), num_processes=2, process_index=0, dispatch_batches=False
     )
     assert explain_own_shares(prepared, 2) == ""
-    own = DataLoader(rows, sampler=DistributedSampler(rows, 2, 0))
-    assert "own loader" in explain_own_shares(own, 2)
+    assert explain_own_shares(DataLoader(rows, sampler=DistributedSampler(rows, 2, 0)), 2) == ""
+    assert "own loader" in explain_own_shares(DataLoader(rows, batch_size=None), 2)
+
+
+ROWS = range(29)
+OWN_LOADERS = {
+    "divides": lambda rank, size: DataLoader(ROWS, 2, sampler=DistributedSampler(ROWS, size, rank)),
+    "does not divide": lambda rank, size: DataLoader(ROWS, 2),
+    "cuts the data set": lambda rank, size: DataLoader(ROWS[rank::size], 2),
+    "draws": lambda rank, size: DataLoader(ROWS, 2, sampler=SubsetRandomSampler(ROWS[rank::size])),
+}
+
+
+def repeat_samplers(make_loader, size, rank):
+    shown = []
+
+    @contextmanager
+    def as_rank(first):
+        shown.append(first)
+        yield
+
+    plan = Plan(size=2, command="", arguments={"gradient_accumulation_steps": 2})
+    return OwnSamplerBatches(lambda: make_loader(shown[-1], 2), as_rank, plan, size, rank)
+
+
+@pytest.mark.parametrize("size", [1, 4])
+def test_each_step_has_the_samples_that_an_own_sampler_gives_the_first_size(size):
+    make_loader = OWN_LOADERS["divides"]
+    first = [make_loader(rank, 2).batch_sampler for rank in range(2)]
+    other = [repeat_samplers(make_loader, size, rank) for rank in range(size)]
+    for each in (*(batches.sampler for batches in first), *other):
+        each.set_epoch(3)
+    assert list_steps(other, 4 // size) == list_steps(first, 2)
+
+
+@pytest.mark.parametrize("name", OWN_LOADERS)
+def test_only_samplers_that_divide_one_data_set_without_drawing_are_repeated(name):
+    own, trial = (repeat_samplers(OWN_LOADERS[name], 1, 0) for _ in range(2))
+    assert own.are_shares_of(OWN_LOADERS[name](0, 1), trial) == (name == "divides")
 
 
 def digest(*rows):

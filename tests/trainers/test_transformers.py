@@ -6,9 +6,8 @@ from collections import defaultdict
 from pathlib import Path
 
 import pytest
-from safetensors.torch import load_file
-from torch.testing import assert_close
 
+from shoal.check.files.tolerances import is_random_state_file, is_rounding
 from tests.whole_result.comparison import compare_exactly
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
@@ -130,17 +129,31 @@ def test_a_single_worker_keeps_its_last_step_when_its_script_raises(run, tmp_pat
     assert not comparison.differences, comparison.format_report()
 
 
-@pytest.mark.parametrize("options", ["steady", "steady grouped", "steady stream"])
-@pytest.mark.ci_cases("steady")
+@pytest.mark.parametrize(
+    "options", ["steady counted", "steady", "steady grouped", "steady stream", "steady sampler"]
+)
+@pytest.mark.ci_cases("steady counted")
 def test_each_step_has_the_same_samples_and_rate_at_other_sizes(run, tmp_path, options):
     job = Job(run, tmp_path, options)
     plan = "resize=1 0 on_step_end 2", "resize=4 0 on_step_end 7", "resize=2 0 on_step_end 13"
     job.launch(*plan)
     assert [attempt["workers"] for attempt in list_restarts(job.directory)] == [2, 1, 4, 2]
     job.assert_has_same_steps()
-    assert_close(
-        *(load_file(d / "out/only/model.safetensors") for d in (job.directory, job.reference))
-    )
+    # The ranks' own notes and draws follow the size.
+    faults = [each for each in job.compare().differences if each.source.startswith("out/only/")]
+    assert [
+        str(each) for each in faults if not (is_rounding(each) or is_random_state_file(each))
+    ] == []
+
+
+@pytest.mark.release_check
+def test_a_run_below_its_world_size_records_and_evaluates_as_that_size(run, tmp_path):
+    job = Job(run, tmp_path, "steady counted")
+    job.launch(workers="1", options=["--world-size=2"])
+    comparison = compare_exactly(job.reference / "out/only", job.directory / "out/only")
+    faults = [each for each in comparison.differences if not is_random_state_file(each)]
+    assert [str(each) for each in faults if not is_rounding(each)] == []
+    assert {"training_args.bin", "trainer_state.json"} <= set(comparison.compared)
 
 
 @pytest.mark.release_check

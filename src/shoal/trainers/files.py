@@ -62,9 +62,14 @@ class Saves:
         self._checkpointed = count
         self._examined = count
 
+    def _list_later(self) -> list[Moment]:
+        return [save for save in self._journal.list_saves() if save.step > self.count]
+
+    def count_later(self) -> int:
+        return len({save.step for save in self._list_later()})
+
     def undo_later(self, other_versions: Path) -> Undone:
-        later = [save for save in self._journal.list_saves() if save.step > self.count]
-        return self._journal.undo(later, other_versions)
+        return self._journal.undo(self._list_later(), other_versions)
 
     @contextmanager
     def recording(self, output_dir: Path) -> Iterator[None]:
@@ -201,8 +206,9 @@ class RunFiles:
     def _go_back(self, rewind: Rewind, peers: Peers, step_save: Path) -> None:
         with unobserved():
             other_versions = name_rewind(self._run_dir)
+            is_single = self.saves.count_later() == 1
             undone = self.saves.undo_later(other_versions)
-            is_repeated = _discard_repeated(undone, step_save.resolve())
+            is_repeated = is_single and _discard_repeated(undone, step_save.resolve())
             cut = rewind.apply(other_versions)
         for path in undone.restored:
             bucket_files.keep(path)
@@ -219,8 +225,12 @@ class RunFiles:
 
 
 def _discard_repeated(undone: Undone, step_save: Path) -> bool:
-    """If only the save of the mark's own step was undone, delete it, since it follows again at once."""
-    if undone.failed or not all(path.is_relative_to(step_save) for path in undone.withdrawn):
+    """If the one save that was undone is that of the mark's own step, delete it, since it follows again.
+
+    It may also have written beside its directory, as TRL does with its model card.
+    """
+    inside = [path.is_relative_to(step_save) for path in undone.withdrawn]
+    if undone.failed or (inside and not any(inside)):
         return False
     for place in undone.places:
         shutil.rmtree(place, ignore_errors=True)

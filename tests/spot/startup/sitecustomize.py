@@ -109,6 +109,8 @@ def record_writes(_module):
                 if (name, status.st_mtime_ns) not in counted:  # A failed rename precedes a copy.
                     counted.add((name, status.st_mtime_ns))
                     file.write(f"{status.st_size} {name}\n")
+            if change.action is Action.OVERWRITE and name in written and not path.exists():
+                file.write(f"again {name}\n")  # A restart has taken it back.
             if change.action is Action.REMOVE:
                 written.discard(name)
             elif name not in written:

@@ -8,6 +8,7 @@ The same command is the workers' fork server.
 
 from __future__ import annotations
 
+import atexit
 import builtins
 import contextlib
 import gc
@@ -83,10 +84,11 @@ _OUTPUT = Patch(
     active="Under `shoal run`",
     purpose="A full disk drops output instead of stopping training.",
 )
-_FINAL_COLLECTION = Patch(
-    "`gc.freeze()`, after flushing all open files",
-    active="Under `shoal run`, once the script has ended",
-    purpose="Skips the interpreter's last garbage collections, which take about a second.",
+_LEAK_REPORTS = Patch(
+    "The descriptor of the standard error, for native code",
+    active="Under `shoal run`, after the script's exit handlers",
+    purpose="The last garbage collections skip the fork server's imports, which saves seconds. "
+    "nanobind would report those objects as leaks.",
 )
 
 
@@ -258,18 +260,20 @@ def run_as_main(script: str) -> None:
     exec(code, vars(module))
 
 
-def skip_final_collections() -> None:
-    """Flush the files that the collections would have closed, and exempt all objects from them."""
+def flush_open_files() -> None:
+    """No collection closes those that the fork server's imports hold."""
     for file in list_instances((io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
         # The disk may be full, or the file closed or read-only.
         with contextlib.suppress(OSError, ValueError):
             file.flush()
-    # nanobind, which torch 2.16 uses, would print every uncollected object as a leak.
-    if any(kind.__name__ == "nb_func" for kind in object.__subclasses__()):
-        gc.unfreeze()  # The fork server has frozen its imports.
-    else:
-        gc.freeze()
-        _FINAL_COLLECTION.track(gc.unfreeze)
+
+
+def hide_leak_reports() -> None:
+    """Drop what native code prints from now on, if nanobind would take frozen objects for leaks."""
+    has_nanobind = any(kind.__name__ == "nb_func" for kind in object.__subclasses__())
+    if has_nanobind and gc.get_freeze_count():
+        _LEAK_REPORTS.set(sys, "stderr", os.fdopen(os.dup(2), "w", buffering=1))
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
 
 
 def find_import_root(script: str) -> str:
@@ -315,6 +319,7 @@ def report_late_imports(late: LateImports) -> None:
 
 def prepare() -> None:
     """Do what must precede the script's imports."""
+    atexit.register(hide_leak_reports)  # The first handler runs last.
     ignore_output_errors()
     print_stack_on_signal()
     after_import("torch.distributed.distributed_c10d", _link.watch_process_group)
@@ -445,7 +450,7 @@ def main(script: str, arguments: list[str]) -> int:
         if saved is not None:
             saved.note_script_end()
         end_setup()  # if the script has not trained
-        skip_final_collections()
+        flush_open_files()
         if saved is not None:
             has_failed = hasattr(sys, "last_value")
             is_complete = saved.close(is_restart_mode=_link.resumes_itself, has_failed=has_failed)

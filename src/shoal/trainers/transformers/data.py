@@ -19,6 +19,7 @@ from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark
 from shoal.trainers.objects import ATOMS, Root, ScriptObjects
+from shoal.trainers.transformers.batches import OwnSamplerBatches, set_batch_sampler
 
 Fetch = Callable[[Iterator[Any]], Any]
 """``Trainer.get_batch_samples`` for one step."""
@@ -47,6 +48,8 @@ class TrainingData:
     def _list_roots(self, trainer: Any) -> dict[str, Root]:
         batches = getattr(self._base, "batch_sampler", None)
         batches = batches.batch_sampler if isinstance(batches, BatchSamplerShard) else batches
+        # Each rank of the first size has one, and the first stands for a real rank's.
+        batches, *others = batches.samplers if isinstance(batches, OwnSamplerBatches) else [batches]
         dataset = trainer.train_dataset
         # Its containers hold samples, or a cache of them.
         attributes = getattr(dataset, "__dict__", {}).items()
@@ -58,6 +61,7 @@ class TrainingData:
             "collator": Root(trainer.data_collator),
             "sampler": Root(getattr(batches, "sampler", None)),
             "batch_sampler": Root(batches),
+            **{f"batch_sampler[{number}]": Root(each) for number, each in enumerate(others, 1)},
         }
 
     def _read(self) -> dict[Any, Any]:
@@ -90,8 +94,7 @@ class TrainingData:
         self.begin_epoch()
         self._skipped = max(0, batches - _BATCHES_READ_AGAIN) if self._can_skip else 0
         if self._skipped:
-            # A DataLoader refuses the assignment.
-            vars(self._base)["batch_sampler"] = _SkipOnce(self._base.batch_sampler, self._skipped)
+            set_batch_sampler(self._base, _SkipOnce(self._base.batch_sampler, self._skipped))
 
     @property
     def _can_skip(self) -> bool:
@@ -119,7 +122,7 @@ class TrainingData:
             self._note_request()
             next(iterator, None)
         if self._skipped:
-            vars(self._base)["batch_sampler"] = self._base.batch_sampler.whole
+            set_batch_sampler(self._base, self._base.batch_sampler.whole)
         self._write(mark["fetch"])
 
     def read_again(self, mark: Mark, batches: int, epoch: int) -> None:

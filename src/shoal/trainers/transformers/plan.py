@@ -2,21 +2,11 @@
 
 from __future__ import annotations
 
-import itertools
-import math
 import sys
-from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from accelerate.data_loader import (
-    BatchSamplerShard,
-    DataLoaderDispatcher,
-    DataLoaderShard,
-    IterableDatasetShard,
-)
 from torch.distributed.tensor import DTensor
-from torch.utils.data import IterableDataset
 
 from shoal._support.created_files import digest_arguments
 
@@ -92,90 +82,3 @@ def explain_fixed_size(trainer: Any, *, has_replicas: bool) -> str:
 def _count_samples(trainer: Any) -> int:
     args = trainer.args
     return trainer._train_batch_size * args.gradient_accumulation_steps * args.world_size
-
-
-def explain_own_shares(loader: Any, size: int) -> str:
-    """Return why Accelerate does not decide which samples a rank gets, or an empty string."""
-    if isinstance(loader, DataLoaderDispatcher):
-        return ""
-    if not isinstance(loader, DataLoaderShard):
-        return "The trainer's own loader divides the data among the ranks."
-    dataset = loader.dataset
-    is_own_stream = isinstance(dataset, IterableDataset) and not isinstance(
-        dataset, IterableDatasetShard
-    )
-    if is_own_stream and size > 1:  # as by its files
-        return "The stream of the trainer's data divides itself among the ranks."
-    return ""
-
-
-def keep_first_batches(loader: Any, plan: Plan, size: int, rank: int, *, is_even: bool) -> None:
-    """Let a loader that Accelerate has divided among ``size`` ranks give the steps of the first size."""
-    if not isinstance(loader, DataLoaderShard) or isinstance(loader.dataset, IterableDataset):
-        return
-    own = loader.batch_sampler
-    if size > 1 and not (type(own) is BatchSamplerShard and own.num_processes == size):
-        return
-    whole = own.batch_sampler if size > 1 else own
-    # A DataLoader refuses the assignment.
-    vars(loader.base_dataloader)["batch_sampler"] = FirstSizeBatches(
-        whole, plan.size, plan.batches, size, rank, is_even=is_even
-    )
-
-
-class FirstSizeBatches(BatchSamplerShard):
-    """One rank's share of the batches that ``first_size`` ranks would get, in steps of ``step_batches``.
-
-    Accelerate would pad or drop an epoch's end for the present size. A last step that the present ranks
-    cannot share equally is cut into more batches.
-    """
-
-    def __init__(
-        self,
-        batch_sampler: Any,
-        first_size: int,
-        step_batches: int,
-        size: int,
-        rank: int,
-        *,
-        is_even: bool = True,
-    ) -> None:
-        super().__init__(batch_sampler, size, rank, even_batches=is_even)
-        self._first_size = first_size
-        self._step_batches = step_batches
-
-    def set_epoch(self, epoch: int) -> None:
-        """At a size of 1, Accelerate calls the batch sampler's directly."""
-        if set_epoch := getattr(self.batch_sampler, "set_epoch", None):
-            set_epoch(epoch)
-
-    def _create_shard(self, rank: int) -> BatchSamplerShard:
-        size, is_even = self._first_size, self.even_batches
-        return BatchSamplerShard(self.batch_sampler, size, rank, even_batches=is_even)
-
-    def __len__(self) -> int:
-        return math.ceil(len(self._create_shard(0)) * self._first_size / self.num_processes)
-
-    def __iter__(self) -> Generator[list[Any]]:
-        size = self.num_processes
-        for step in itertools.batched(self._list_first_batches(), self._step_batches):
-            batches = _cut(step, len(step) + -len(step) % size) if len(step) % size else step
-            yield from batches[self.process_index :: size]
-
-    def _list_first_batches(self) -> Iterator[list[Any]]:
-        if self._first_size == 1:
-            return iter(self.batch_sampler)
-        shards: list[Any] = [self._create_shard(rank) for rank in range(self._first_size)]
-        for shard, order in zip(
-            shards, itertools.tee(self.batch_sampler, len(shards)), strict=True
-        ):
-            shard.batch_sampler = map(list, order)  # A shard pads its last batch in place.
-        return itertools.chain.from_iterable(zip(*map(iter, shards), strict=False))
-
-
-def _cut(batches: tuple[list[Any], ...], count: int) -> list[list[Any]]:
-    """Divide the samples into ``count`` batches. If they are too few, each is there equally often."""
-    samples = [sample for batch in batches for sample in batch]
-    samples *= math.ceil(count / len(samples))
-    ends = [len(samples) * number // count for number in range(count + 1)]
-    return [samples[start:end] for start, end in itertools.pairwise(ends)]

@@ -38,6 +38,7 @@ from shoal.trainers.generators import read_global_generators, write_global_gener
 from shoal.trainers.interrupts import Interrupted
 from shoal.trainers.marks import Mark
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Recovery, Saved, ScriptRun
+from shoal.trainers.transformers import arguments, batches, evaluation
 from shoal.trainers.transformers import plan as plans
 from shoal.trainers.transformers import state as states
 from shoal.trainers.transformers.data import TrainingData
@@ -108,6 +109,7 @@ class Training:
         self._marks: list[Mark] = []
         self._watch: CollectiveWatch | None = None
         self._is_first_step = True
+        self._first_batches: batches.FirstSizeBatches | batches.OwnSamplerBatches | None = None
         self._until_epoch = stack.enter_context(ExitStack())
         self._until_fetch = stack.enter_context(ExitStack())
         self._until_update = stack.enter_context(ExitStack())
@@ -199,12 +201,14 @@ class Training:
                 text=f"The script's set-up has seen a world size of {size}. If it computes its batch or "
                 f"its rate from that, start a new run with all {plan.size} workers.",
             )
-        arguments = plan.arguments | {"gradient_accumulation_steps": plan.batches // size}
-        self._stack.enter_context(patching(trainer.args, **arguments))
+        self._stack.enter_context(patching(trainer.args, **plan.arguments))
+        self._stack.enter_context(arguments.accumulating(trainer.args, plan.batches // size))
         self._stack.enter_context(
             patching(trainer, _train_batch_size=trainer.args.train_batch_size)
         )
         self._wrap(trainer, "get_train_dataloader", self._make_first_loader)
+        arguments.save_first_size(plan.size)
+        evaluation.keep_first_losses(plan.size)
 
     def _refuse_size(self, reason: str) -> NoReturn:
         trainer_link.progress.size_reason = reason
@@ -218,9 +222,32 @@ class Training:
                 first = plan.batches // plan.size
                 stack.enter_context(patching(args, gradient_accumulation_steps=first))
             loader = make_loader()
-        is_even = self._trainer.accelerator.even_batches
-        plans.keep_first_batches(loader, plan, peers.size, peers.rank, is_even=is_even)
+        if (whole := batches.find_whole_sampler(loader, peers.size)) is not None:
+            is_even = self._trainer.accelerator.even_batches
+            self._first_batches = batches.FirstSizeBatches(
+                whole, plan.size, plan.batches, peers.size, peers.rank, is_even=is_even
+            )
+        elif batches.has_own_sampler(loader):
+            self._first_batches = self._repeat_own_samplers(make_loader, loader)
+            vars(loader)["sampler"] = self._first_batches  # A callback may call its `set_epoch`.
+        if self._first_batches is not None:
+            batches.set_batch_sampler(loader, self._first_batches)
         return loader
+
+    def _repeat_own_samplers(self, make_loader: Callable[[], Any], loader: Any) -> Any:
+        plan, peers = self._plan, self._peers
+        as_rank = functools.partial(states.as_rank, self._trainer, size=plan.size)
+        try:
+            own, trial = (
+                batches.OwnSamplerBatches(make_loader, as_rank, plan, peers.size, peers.rank)
+                for _ in range(2)
+            )
+            are_shares = own.are_shares_of(loader, trial)
+        except RuntimeError:  # It has made a collective.
+            self._refuse_size(batches.OWN_LOADER)
+        if not are_shares:
+            self._refuse_size(batches.OWN_LOADER)
+        return own
 
     def _find_position(
         self,
@@ -238,9 +265,9 @@ class Training:
         plan.steps = epoch_steps, max_steps
         accumulation = self._trainer.args.gradient_accumulation_steps
         if saved is None or saved.point.place is Place.BEGIN:
-            epoch, batches = create_state(max_steps, epoch_steps, epochs, checkpoint, *args)
-            self._epoch, self._index = epoch - 1, batches // accumulation
-            return epoch, batches
+            epoch, skipped = create_state(max_steps, epoch_steps, epochs, checkpoint, *args)
+            self._epoch, self._index = epoch - 1, skipped // accumulation
+            return epoch, skipped
         if plan.state is not None:
             with file_events.unobserved():
                 (saved.tree / TRAINER_STATE_NAME).write_text(plan.state)
@@ -315,7 +342,7 @@ class Training:
         self._attributes = self._recovery.attributes = Attributes(self._objects, optimized)
         self._data = TrainingData(trainer, states.list_tool_packages(trainer))
         loader = trainer.callback_handler.train_dataloader
-        if reason := plans.explain_own_shares(loader, self._peers.size):
+        if reason := batches.explain_own_shares(loader, self._peers.size):
             self._keep_size(reason)
         if self._pending is None:
             self._files.begin()
@@ -336,8 +363,8 @@ class Training:
             self._data.begin_epoch()
             return
         self._files.begin()
-        batches = self._index * self._trainer.args.gradient_accumulation_steps
-        self._data.resume_epoch(self._find_readings(point), batches)
+        skipped = self._index * self._trainer.args.gradient_accumulation_steps
+        self._data.resume_epoch(self._find_readings(point), skipped)
         enter = self._until_fetch.enter_context
         enter(patching(self._trainer.args, ignore_data_skip=False))
         enter(patching(trainer_module, skip_first_batches=lambda loader, _batches: loader))
@@ -346,8 +373,8 @@ class Training:
         self._ended_index, self._index = self._index, 0
 
     def _fetch(self, get: Callable[..., Any], iterator: Iterator[Any], *args: Any) -> Any:
-        def fetch(batches: Iterator[Any]) -> Any:
-            result = get(batches, *args)
+        def fetch(source: Iterator[Any]) -> Any:
+            result = get(source, *args)
             self._digests = list(map(first_step.digest_batch, result[0]))
             return result
 
@@ -433,6 +460,14 @@ class Training:
         if read_global_generators(trainer.args.device) == generators:
             self._reach(Place.UPDATE, self._marks)
         self._until_update.close()
+
+    def _count_epochs(self) -> None:
+        """The loop counts the present batches, of which an epoch's last step may have more."""
+        if self._first_batches is not None:
+            share = (
+                (self._index + 1) * self._plan.batches / self._first_batches.count_first_batches()
+            )
+            self._trainer.state.epoch = self._epoch + min(share, 1.0)
 
     def _end_step(self) -> None:
         if (point := self._pending) is not None:
@@ -559,8 +594,8 @@ class Training:
 
     def _fetch_again(self, point: Point, fetch: Callable[..., Any], iterator: Iterator[Any]) -> Any:
         data, readings = self._data, self._find_readings(point)
-        batches = self._index * self._trainer.args.gradient_accumulation_steps
-        data.go_past(iterator, readings, batches)
+        skipped = self._index * self._trainer.args.gradient_accumulation_steps
+        data.go_past(iterator, readings, skipped)
         result = data.fetch(fetch, iterator)
         if point.place is Place.FINISH:
             return result
@@ -570,8 +605,12 @@ class Training:
             if differences and self._peers.rank == 0:
                 trainer_link.record("note", text=_OTHER_DRAWS)
             return result
+        has_left_first_size = is_resized and len(point.marks) == self._plan.size
+        has_own_samplers = isinstance(self._first_batches, batches.OwnSamplerBatches)
+        if differences and has_left_first_size and has_own_samplers:
+            self._refuse_size(batches.OWN_LOADER)
         if differences and data.has_skipped_draws and not is_resized:
-            data.read_again(readings, batches, self._epoch)
+            data.read_again(readings, skipped, self._epoch)
             result = data.fetch(fetch, iterator)
             differences = self._compare_batches(point)
         self._report(differences)
@@ -621,6 +660,7 @@ class Training:
 _BEFORE_HOOKS: dict[str, Callable[[Training], None]] = {
     "on_step_begin": Training._begin_step,
     "on_optimizer_step": Training._note_update,
+    "on_step_end": Training._count_epochs,
 }
 _AFTER_HOOKS: dict[str, Callable[[Training], None]] = {
     "on_train_begin": Training._begin_training,
