@@ -87,7 +87,7 @@ def record_writes(_module):
     """Note each file that the tool writes, and its size before it goes. shoal's copies do not count."""
     from shoal._support.file_events import Action, add_observer
 
-    counted, log = set(), CONTROL / f"writes-{MACHINE}"
+    counted, changed, log = set(), set(), CONTROL / f"writes-{MACHINE}"
 
     @functools.cache
     def list_written(_pid):
@@ -109,8 +109,9 @@ def record_writes(_module):
                 if (name, status.st_mtime_ns) not in counted:  # A failed rename precedes a copy.
                     counted.add((name, status.st_mtime_ns))
                     file.write(f"{status.st_size} {name}\n")
-            if change.action is Action.OVERWRITE and name in written and not path.exists():
+            if name in written and name not in changed and not path.exists():
                 file.write(f"again {name}\n")  # A restart has taken it back.
+            changed.add(name)
             if change.action is Action.REMOVE:
                 written.discard(name)
             elif name not in written:

@@ -12,6 +12,7 @@ import torch
 from transformers import TrainingArguments
 
 from shoal._support.patches import Patch
+from shoal.integrations.hugging_face.secrets import save_without_secrets
 from shoal.integrations.shared.attributes import patching
 
 _ACCUMULATION = "gradient_accumulation_steps"
@@ -33,6 +34,7 @@ def accumulating(args: Any, steps: int) -> Iterator[None]:
 @functools.cache
 def save_first_size(first_size: int) -> None:
     """It lasts for the process, since a script saves its model after its training."""
+    save_without_secrets()  # It must run after this, since its copy has the loop's accumulation.
     save = torch.save
 
     @functools.wraps(save)
