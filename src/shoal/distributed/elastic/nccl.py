@@ -18,7 +18,7 @@ Any call of CUDA's can block while another thread waits for the device (pytorch/
 holds the GIL meanwhile. If that wait is for a lost peer's kernel, no thread is left to abort it. So only the
 thread that needs a result polls it, and an abort neither polls nor launches anything before it has called NCCL.
 
-Limits: tested on a stand-in for CUDA and NCCL, not on a GPU.
+Limits: tested on a stand-in for CUDA and NCCL, and on one shared GPU, but not on several.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ has left. It never commits: the worker that aborted enters no confirmation, whic
 The script would see that garbage, for example as a NaN loss, and may exit on it. So a sum with a known
 result follows each of these collectives, and the device replaces their output with zeros if that sum is wrong.
 
-Limits: tested on a stand-in for CUDA and NCCL, not on a GPU.
+Limits: tested on a stand-in for CUDA and NCCL, and on one shared GPU, but not on several.
 """
 
 from __future__ import annotations
