@@ -37,6 +37,24 @@ def test_kills_lose_no_finished_step_and_change_no_file(tmp_path, options, first
     assert_own_gpus(job)
 
 
+# An epoch has 6 steps. Each hook is named with the steps that have ended before it.
+HOOKS = [
+    *("0:on_init_end", "0:on_train_begin", "1:on_step_begin", "1:on_substep_end"),
+    *("2:on_pre_optimizer_step", "2:on_optimizer_step", "4:on_step_end", "4:on_log"),
+    *("4:on_prediction_step", "4:on_evaluate", "4:on_save", "6:on_epoch_end"),
+    *("6:on_epoch_begin", "8:on_train_end"),
+]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_kill_in_each_hook_changes_no_file(tmp_path, rank):
+    job, reference = create_jobs(tmp_path, "")
+    faults = " ".join(f"{rank}:{hook}:kill" for hook in HOOKS)
+    job.run_shoal(f"--workers=2 --max-restarts={len(HOOKS)}", faults)
+    job.assert_same_files(reference)
+    assert sorted(set(job.list_updates())) == STEPS
+
+
 @pytest.mark.parametrize(
     "options",
     ["--fsdp --fp16", """--fsdp --fsdp_config '{"state_dict_type": "SHARDED_STATE_DICT"}'"""],

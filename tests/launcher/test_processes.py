@@ -189,17 +189,27 @@ def test_errors_appear_although_the_script_silences_print(tmp_path, launcher, er
     assert EXIT_LINE.sub("", done.stderr).splitlines()[-1:] == [last_line]
 
 
-def test_worker_skips_final_garbage_collection(tmp_path):
+FROZEN = """
+import gc, logging, torch
+gc.freeze()  # as a fork server does
+class Last:
+    def __del__(self, warn=logging.warning):
+        warn("the last words")
+last = Last()
+"""
+
+
+@pytest.mark.release_check
+def test_frozen_imports_are_not_reported_as_leaks(tmp_path):
     script = tmp_path / "train.py"
-    script.write_text("import atexit, gc\natexit.register(lambda: print(gc.get_freeze_count()))\n")
+    script.write_text(FROZEN)
     done = subprocess.run(
         [sys.executable, worker_main.__file__, str(script)],
         env={**os.environ, worker_main.PARENT_VARIABLE: str(os.getpid())},
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0
-    assert int(done.stdout) > 1000
+    assert (done.returncode, done.stderr) == (0, "WARNING:root:the last words\n")
 
 
 LEFT_OPEN = """

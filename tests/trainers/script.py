@@ -78,8 +78,10 @@ class Model(nn.Module):
 class CountingModel(Model):
     """Like a language model, it leaves out some labels, and divides by the number of the others."""
 
-    def forward(self, x, labels, number=None, **counts):
+    def forward(self, x, labels, number=None, input_ids=None, **counts):
         errors = (self.head(self.base(x)) - labels)[labels != -100]
+        if "ignored" in options:  # as a classifier does, whose loss Trainer multiplies all the same
+            return {"loss": errors.square().mean()}
         return {"loss": errors.square().sum() / counts["num_items_in_batch"]}
 
 
@@ -151,7 +153,11 @@ class Tool(Trainer):
     def get_train_dataloader(self):
         if "sampler" not in options:
             return super().get_train_dataloader()
-        share = DistributedSampler(self.train_dataset)
+        if "barrier" in options:
+            self.accelerator.wait_for_everyone()
+        share = DistributedSampler(
+            self.train_dataset, self.args.world_size, self.args.process_index
+        )
         return OwnLoader(self.train_dataset, 2, sampler=share, collate_fn=self.data_collator)
 
     def training_step(self, model, inputs, *args):
@@ -198,7 +204,7 @@ def make_trainer(name, epochs):
         per_device_eval_batch_size=3 if "counted" in options else 8,
         gradient_accumulation_steps=1 if "single" in options else 2,
         num_train_epochs=epochs,
-        max_steps=4 * epochs if "stream" in options else -1,
+        max_steps=4 * epochs if options & {"stream", "ignored"} else -1,
         learning_rate=0.005 * world_size,  # Tools derive their settings from the world size.
         warmup_steps=world_size,
         logging_steps=2,
@@ -208,6 +214,7 @@ def make_trainer(name, epochs):
         save_steps=4,
         save_total_limit=2,
         load_best_model_at_end=True,
+        dataloader_drop_last="ignored" in options,
         dataloader_num_workers=int("processes" in options),
         train_sampling_strategy="group_by_length" if "grouped" in options else "random",
         ddp_broadcast_buffers=True,

@@ -2,6 +2,7 @@
 
 import itertools
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -44,8 +45,17 @@ def test_only_a_loader_with_a_batch_sampler_can_change_its_size():
 
 
 ROWS = range(29)
+TRAINER = SimpleNamespace()
+
+
+def keep_sampler(rank, size):
+    TRAINER.sampler = DistributedSampler(ROWS, size, rank)
+    return DataLoader(ROWS, 2, sampler=TRAINER.sampler)
+
+
 OWN_LOADERS = {
     "divides": lambda rank, size: DataLoader(ROWS, 2, sampler=DistributedSampler(ROWS, size, rank)),
+    "keeps its sampler": keep_sampler,
     "does not divide": lambda rank, size: DataLoader(ROWS, 2),
     "cuts the data set": lambda rank, size: DataLoader(ROWS[rank::size], 2),
     "draws": lambda rank, size: DataLoader(ROWS, 2, sampler=SubsetRandomSampler(ROWS[rank::size])),
@@ -76,8 +86,8 @@ def test_each_step_has_the_samples_that_an_own_sampler_gives_the_first_size(size
 
 @pytest.mark.parametrize("name", OWN_LOADERS)
 def test_only_samplers_that_divide_one_data_set_without_drawing_are_repeated(name):
-    own, trial = (repeat_samplers(OWN_LOADERS[name], 1, 0) for _ in range(2))
-    assert own.are_shares_of(OWN_LOADERS[name](0, 1), trial) == (name == "divides")
+    repeated = repeat_samplers(OWN_LOADERS[name], 1, 0)
+    assert repeated.divide_as(OWN_LOADERS[name](0, 1), TRAINER) == (name == "divides")
 
 
 def digest(*rows):

@@ -130,7 +130,11 @@ def test_a_single_worker_keeps_its_last_step_when_its_script_raises(run, tmp_pat
 
 
 @pytest.mark.parametrize(
-    "options", ["steady counted", "steady", "steady grouped", "steady stream", "steady sampler"]
+    "options",
+    [
+        *("steady", "steady grouped", "steady stream", "steady sampler"),
+        *("steady counted", "steady counted grouped", "steady counted ignored"),
+    ],
 )
 @pytest.mark.ci_cases("steady counted")
 def test_each_step_has_the_same_samples_and_rate_at_other_sizes(run, tmp_path, options):
@@ -154,6 +158,21 @@ def test_a_run_below_its_world_size_records_and_evaluates_as_that_size(run, tmp_
     faults = [each for each in comparison.differences if not is_random_state_file(each)]
     assert [str(each) for each in faults if not is_rounding(each)] == []
     assert {"training_args.bin", "trainer_state.json"} <= set(comparison.compared)
+
+
+@pytest.mark.release_check
+def test_a_loader_that_makes_a_collective_keeps_its_size(run, tmp_path):
+    job = Job(run, tmp_path, "steady sampler barrier")
+    assert "own loader divides the data" in job.launch("resize=1 0 on_step_end 5")
+    job.assert_is_undisturbed()
+
+
+@pytest.mark.release_check
+def test_an_own_sampler_grows_from_one_worker(run, tmp_path):
+    job = Job(run, tmp_path, "steady sampler", workers=1)
+    job.launch("resize=2 0 on_step_end 5", workers="1")
+    assert [attempt["workers"] for attempt in list_restarts(job.directory)] == [1, 2]
+    job.assert_has_same_steps()
 
 
 @pytest.mark.release_check

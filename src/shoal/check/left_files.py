@@ -12,6 +12,8 @@ from functools import partial
 from itertools import groupby
 from pathlib import Path
 
+from torch.utils._pytree import tree_leaves
+
 from shoal._support.file_versions import shorten
 from shoal.check.files import tolerances
 from shoal.check.files.differences import Array, Difference, Kind, Row
@@ -67,6 +69,10 @@ class LeftFiles:
         unrepeatable = self._list_differences(repeat) if repeat else ()
         find_doubt = partial(self._find_doubt, is_adapted=is_adapted)
         yield from self.list_findings(differences, unrepeatable, find_doubt)
+
+    def may_have_weights(self) -> bool:
+        """Return whether a file has a tensor of floats, or an unknown format."""
+        return _may_have_weights(self.directory)
 
     def list_exact_differences(self, other: LeftFiles) -> list[Difference]:
         """Return every difference from another run that is not in a time."""
@@ -156,6 +162,14 @@ def read_left_files(
         ordered = sorted(names, key=lambda name: [*map(int, _WORKER.findall(name))])
         names = {_WORKER.sub(_ANY_WORKER, name): names[name] for name in ordered}
     return LeftFiles(read_directory(names, Path.cwd(), _READER), run_dir)
+
+
+def _may_have_weights(directory: Directory) -> bool:
+    for content in directory.files.values():
+        arrays = (leaf for leaf in tree_leaves(content.tree) if isinstance(leaf, Array))
+        if content.format is Format.BYTES or any("float" in array.dtype for array in arrays):
+            return True
+    return any(map(_may_have_weights, directory.directories.values()))
 
 
 def _is_expected(difference: Difference) -> bool:

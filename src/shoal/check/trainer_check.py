@@ -99,6 +99,7 @@ class TrainerCheck:
         self._announce = announce
         self._workers = 2 * config.replica_size
         self._steps = DEFAULT_STEPS
+        self._has_resumed = False
 
     def run(self, steps: int | None) -> None:
         self._steps = steps or DEFAULT_STEPS
@@ -131,9 +132,10 @@ class TrainerCheck:
             self._conclude("different", [disturbed.describe_failure()])
             return
         self._compare(reference, disturbed)
-        if self.report.verdict == "same" and len(disturbed.of_kind("fault")) < len(faults):
+        is_disturbed = self._has_resumed and len(disturbed.of_kind("fault")) == len(faults)
+        if self.report.verdict == "same" and not is_disturbed:
             self._give_up(
-                "The disturbed run did not reach the steps of all its kills and its stop."
+                "The disturbed run ended before all its kills and its stop. Raise --steps."
             )
 
     def _describe_coverage(self, reference: _Run) -> None:
@@ -184,9 +186,10 @@ class TrainerCheck:
             ]
             if found:
                 self._conclude("different", found, DISTURBED)
-        elif not self.report.compared_files:
+                return
+        if not reference.files.may_have_weights():
             self._give_up(
-                "The script left no file to compare. Have it save its model, outside SHOAL_RUN_DIR and "
+                "The script left no weights to compare. Have it save its model, outside SHOAL_RUN_DIR and "
                 "the temporary directory."
             )
 
@@ -264,6 +267,7 @@ class TrainerCheck:
             has_stopped = any(row.get("action") == "stop" for row in read_trace(directory))
             is_resumed = has_stopped and result.exit_code == RESUMABLE
             if is_resumed:
+                self._has_resumed = True
                 result = run_node(replace(config, resume=True), log)
             log.write(errors.getvalue())
         is_own_signal = has_stopped and not is_resumed

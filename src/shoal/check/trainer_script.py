@@ -59,6 +59,7 @@ class TrainingWatcher:
         elif event == "on_step_end" and self._last_step <= state.global_step < state.max_steps:
             # Trainer ends in the same way at `max_steps`.
             control.should_training_stop = True
+            control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
             self._trace.write("cut_short")
         if self._is_over or not self._training:
@@ -73,6 +74,9 @@ class TrainingWatcher:
     def _begin(self, args: Any, state: Any) -> None:
         self._training += 1
         self._is_over = False
+        args.push_to_hub = (
+            False  # Each save would replace the user's model with a barely trained one.
+        )
         batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
         self._trace.write(
             "setup", training=self._training, step=state.global_step, global_batch=batch

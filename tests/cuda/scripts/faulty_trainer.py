@@ -83,6 +83,14 @@ class Faults(TrainerCallback):
         visit(state.global_step, "evaluation")
 
 
+def visit_hook(name):
+    return lambda self, args, state, control, **_: visit(state.global_step, name)
+
+
+hooks = {name: visit_hook(name) for name in vars(TrainerCallback) if name.startswith("on_")}
+HookFaults = type("HookFaults", (TrainerCallback,), hooks)
+
+
 class Tool(Trainer):
     def training_step(self, model, inputs, *arguments):
         note("samples", [self.state.global_step + 1, inputs["input_ids"][:, 0].tolist()])
@@ -133,7 +141,9 @@ model = LlamaForCausalLM(config)
 rows = torch.randint(8, (56, 8))
 rows[:, 0] = torch.arange(56)  # A row's first token is its number.
 texts = [{"input_ids": row, "labels": row} for row in rows]
-trainer = Tool(model, args, train_dataset=texts[:48], eval_dataset=texts[48:], callbacks=[Faults])
+trainer = Tool(
+    model, args, train_dataset=texts[:48], eval_dataset=texts[48:], callbacks=[Faults, HookFaults]
+)
 trainer.train()
 trainer.save_model()
 trainer.save_state()

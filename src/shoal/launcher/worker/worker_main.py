@@ -11,6 +11,7 @@ from __future__ import annotations
 import atexit
 import builtins
 import contextlib
+import ctypes
 import gc
 import io
 import os
@@ -85,7 +86,7 @@ _OUTPUT = Patch(
     purpose="A full disk drops output instead of stopping training.",
 )
 _LEAK_REPORTS = Patch(
-    "The descriptor of the standard error, for native code",
+    "The C library's `stderr`, but not its descriptor",
     active="Under `shoal run`, after the script's exit handlers",
     purpose="The last garbage collections skip the fork server's imports, which saves seconds. "
     "nanobind would report those objects as leaks.",
@@ -261,7 +262,7 @@ def run_as_main(script: str) -> None:
 
 
 def flush_open_files() -> None:
-    """No collection closes those that the fork server's imports hold."""
+    """No collection closes a file that one of the fork server's objects holds, such as a logger."""
     for file in list_instances((io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
         # The disk may be full, or the file closed or read-only.
         with contextlib.suppress(OSError, ValueError):
@@ -269,11 +270,13 @@ def flush_open_files() -> None:
 
 
 def hide_leak_reports() -> None:
-    """Drop what native code prints from now on, if nanobind would take frozen objects for leaks."""
+    """nanobind takes frozen objects for leaks, and has no switch for that outside C++."""
     has_nanobind = any(kind.__name__ == "nb_func" for kind in object.__subclasses__())
-    if has_nanobind and gc.get_freeze_count():
-        _LEAK_REPORTS.set(sys, "stderr", os.fdopen(os.dup(2), "w", buffering=1))
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+    if has_nanobind and gc.get_freeze_count() and sys.platform == "linux":
+        libc = ctypes.CDLL(None)
+        libc.fopen.restype = ctypes.c_void_p
+        if discarding := libc.fopen(os.devnull.encode(), b"w"):
+            _LEAK_REPORTS.set(ctypes.c_void_p.in_dll(libc, "stderr"), "value", discarding)
 
 
 def find_import_root(script: str) -> str:

@@ -34,7 +34,8 @@ def accumulating(args: Any, steps: int) -> Iterator[None]:
 @functools.cache
 def save_first_size(first_size: int) -> None:
     """It lasts for the process, since a script saves its model after its training."""
-    save_without_secrets()  # It must run after this, since its copy has the loop's accumulation.
+    # Its wrapper saves a copy, so it has to be the inner one.
+    save_without_secrets()
     save = torch.save
 
     @functools.wraps(save)

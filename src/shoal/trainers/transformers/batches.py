@@ -144,21 +144,23 @@ class OwnSamplerBatches:
         with self._as_rank(rank):
             return function(*args)
 
-    def are_shares_of(self, loader: DataLoader[Any], other: OwnSamplerBatches) -> bool:
-        """Return whether they divide the data that the present ranks' loaders divide.
-
-        Args:
-            other: An equal object, which this uses up.
-        """
+    def divide_as(self, loader: DataLoader[Any], trainer: object) -> bool:
+        """Return whether they divide the data that the present ranks' loaders do. It uses the samplers up."""
         first_size, dataset = len(self.samplers), loader.dataset
         if any(len(each.dataset) != len(dataset) for each in self._loaders):  # type: ignore[arg-type]
             return False
         # Each rank may round its number of batches.
         if abs(self.count_first_batches() - self._size * len(loader)) >= first_size + self._size:
             return False
+        # What the trainer tells a sampler that it has kept, such as the epoch, would reach only that one.
+        last = self._loaders[-1]
+        if {id(last), id(last.sampler), id(last.batch_sampler)} & set(
+            map(id, vars(trainer).values())
+        ):
+            return False
         # Each real rank would draw the same order from a global generator, and these would not.
         generators = read_global_generators(torch.device("cpu"))
-        batches = set(map(repr, itertools.islice(other._list_first_batches(), first_size)))
+        batches = set(map(repr, itertools.islice(self._list_first_batches(), first_size)))
         has_drawn = read_global_generators(torch.device("cpu")) != generators
         return len(batches) == first_size and not has_drawn
 

@@ -159,7 +159,7 @@ def write_checkpoint(trainer: Any, directory: Path, *, is_sharded: bool) -> None
         stack.enter_context(patching(trainer.args, **arguments, save_on_each_node=is_sharded))
         stack.enter_context(patching(trainer, state=state, hp_search_backend=None))
         if not is_sharded:
-            stack.enter_context(as_rank(trainer, 0, size=1))
+            stack.enter_context(_as_single_process(trainer))
         if has_new_fsdp_optimizer(trainer):
             stack.callback(trainer.optimizer.state.clear)
         if is_sharded or has_own_files(trainer):
@@ -183,23 +183,32 @@ def _make_directory(directory: str, **_options: object) -> None:
 
 @contextmanager
 def as_rank(trainer: Any, rank: int, *, size: int) -> Iterator[None]:
-    """Hide the process group, which may be broken, and show this rank instead.
-
-    At a size of 1 the framework makes no collective. At any other, a collective raises ``RuntimeError``.
-    """
-    shown: dict[str, Any] = {"num_processes": size, "process_index": rank}
-    if size == 1:
-        shown |= {"local_process_index": 0, "distributed_type": DistributedType.NO}
+    """Show another rank and size. The process group is replaced by one whose collectives raise."""
     group: Any = dist.ProcessGroup
     with ExitStack() as stack:
-        for state in filter(None, (trainer.args.distributed_state, trainer.accelerator.state)):
-            stack.enter_context(patching(state, **shown))
+        for state in _list_states(trainer):
+            stack.enter_context(patching(state, num_processes=size, process_index=rank))
         variables = {"RANK": str(rank), "WORLD_SIZE": str(size)}
         stack.callback(os.environ.update, {name: os.environ[name] for name in variables})
         os.environ.update(variables)
         stack.callback(setattr, dist.group, "WORLD", dist.group.WORLD)
-        dist.group.WORLD = None if size == 1 else group(rank, size)
+        dist.group.WORLD = group(rank, size)
         yield
+
+
+@contextmanager
+def _as_single_process(trainer: Any) -> Iterator[None]:
+    """Hide the process group, which may be broken. The framework's save then makes no collective."""
+    alone = {"local_process_index": 0, "distributed_type": DistributedType.NO}
+    with as_rank(trainer, 0, size=1), ExitStack() as stack:
+        for state in _list_states(trainer):
+            stack.enter_context(patching(state, **alone))
+        dist.group.WORLD = None
+        yield
+
+
+def _list_states(trainer: Any) -> list[Any]:
+    return list(filter(None, (trainer.args.distributed_state, trainer.accelerator.state)))
 
 
 def list_gradients(model: nn.Module) -> dict[str, torch.Tensor]:

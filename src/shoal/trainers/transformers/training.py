@@ -201,7 +201,7 @@ class Training:
                 text=f"The script's set-up has seen a world size of {size}. If it computes its batch or "
                 f"its rate from that, start a new run with all {plan.size} workers.",
             )
-        self._stack.enter_context(patching(trainer.args, **plan.arguments))
+        vars(trainer.args).update(plan.arguments)  # The script may save them after its training.
         self._stack.enter_context(arguments.accumulating(trainer.args, plan.batches // size))
         self._stack.enter_context(
             patching(trainer, _train_batch_size=trainer.args.train_batch_size)
@@ -215,7 +215,9 @@ class Training:
         trainer_link.progress.wants_other_size = True
         self._recovery.exit()
 
-    def _make_first_loader(self, make_loader: Callable[[], Any]) -> Any:
+    def _make_first_loader(self, make_loader: Callable[[], Any], *more: Any, **named: Any) -> Any:
+        if more or named:  # as the batches that a tool's own resume skips
+            self._refuse_size(batches.OWN_LOADER)
         args, plan, peers = self._trainer.args, self._plan, self._peers
         with ExitStack() as stack:
             if args.train_sampling_strategy == "group_by_length":  # It sorts one rank's step.
@@ -237,17 +239,13 @@ class Training:
     def _repeat_own_samplers(self, make_loader: Callable[[], Any], loader: Any) -> Any:
         plan, peers = self._plan, self._peers
         as_rank = functools.partial(states.as_rank, self._trainer, size=plan.size)
+        parts = make_loader, as_rank, plan, peers.size, peers.rank
         try:
-            own, trial = (
-                batches.OwnSamplerBatches(make_loader, as_rank, plan, peers.size, peers.rank)
-                for _ in range(2)
-            )
-            are_shares = own.are_shares_of(loader, trial)
-        except RuntimeError:  # It has made a collective.
-            self._refuse_size(batches.OWN_LOADER)
-        if not are_shares:
-            self._refuse_size(batches.OWN_LOADER)
-        return own
+            if batches.OwnSamplerBatches(*parts).divide_as(loader, self._trainer):
+                return batches.OwnSamplerBatches(*parts)
+        except Exception as error:  # as from a collective
+            self._refuse_size(f"{batches.OWN_LOADER} For another rank it raises {error!r}.")
+        self._refuse_size(batches.OWN_LOADER)
 
     def _find_position(
         self,
@@ -601,14 +599,13 @@ class Training:
             return result
         differences = self._compare_batches(point)
         is_resized = len(point.marks) != self._peers.size
+        has_own_samplers = isinstance(self._first_batches, batches.OwnSamplerBatches)
+        if differences and has_own_samplers and len(point.marks) == self._plan.size:
+            self._refuse_size(batches.OWN_LOADER)
         if is_resized and any(self._peers.gather(data.may_have_drawn())):
             if differences and self._peers.rank == 0:
                 trainer_link.record("note", text=_OTHER_DRAWS)
             return result
-        has_left_first_size = is_resized and len(point.marks) == self._plan.size
-        has_own_samplers = isinstance(self._first_batches, batches.OwnSamplerBatches)
-        if differences and has_left_first_size and has_own_samplers:
-            self._refuse_size(batches.OWN_LOADER)
         if differences and data.has_skipped_draws and not is_resized:
             data.read_again(readings, skipped, self._epoch)
             result = data.fetch(fetch, iterator)
