@@ -86,8 +86,9 @@ def test_each_step_has_the_samples_that_an_own_sampler_gives_the_first_size(size
 
 @pytest.mark.parametrize("name", OWN_LOADERS)
 def test_only_samplers_that_divide_one_data_set_without_drawing_are_repeated(name):
+    loader = OWN_LOADERS[name](0, 1)
     repeated = repeat_samplers(OWN_LOADERS[name], 1, 0)
-    assert repeated.divide_as(OWN_LOADERS[name](0, 1), TRAINER) == (name == "divides")
+    assert repeated.divide_as(loader, TRAINER) == (name == "divides")
 
 
 def digest(*rows):

@@ -163,7 +163,10 @@ def test_a_run_below_its_world_size_records_and_evaluates_as_that_size(run, tmp_
 @pytest.mark.release_check
 def test_a_loader_that_makes_a_collective_keeps_its_size(run, tmp_path):
     job = Job(run, tmp_path, "steady sampler barrier")
-    assert "own loader divides the data" in job.launch("resize=1 0 on_step_end 5")
+    job.launch("stop 0 on_step_end 5", exit_code=75)
+    output = job.launch(workers="1", options=["--patience", "1"], exit_code=75)
+    assert "own loader divides the data" in output
+    job.launch()
     job.assert_is_undisturbed()
 
 

@@ -20,6 +20,7 @@ from transformers import Trainer
 
 from shoal._support.patches import Patch
 from shoal.integrations.shared.attributes import patching
+from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.transformers.batches import Batch, find_whole_sampler, list_first_batches
 
 _METHODS = Patch(
@@ -148,6 +149,9 @@ def _count_labels(
         num_workers=loader.num_workers,
         multiprocessing_context=loader.multiprocessing_context,
     )
-    own = [float(count([batch], torch.device("cpu"))) for batch in counting_loader]
+    cpu = torch.device("cpu")
+    generators = read_global_generators(cpu)  # They may decide the next epoch's order.
+    own = [float(count([batch], cpu)) for batch in counting_loader]
+    write_global_generators(generators, cpu)
     found = dict(gather_object(list(zip(numbers, own, strict=True))))
     return [found[number] for number in range(len(batches))]
