@@ -1,18 +1,13 @@
-"""``script.py OPTION...`` is an unedited ``Trainer`` script, whose files depend on all that it keeps.
-
-Each line of the file ``.plan`` is an event, a rank, a hook and a step, and happens once.
-"""
+"""``script.py OPTION...`` is an unedited ``Trainer`` script, whose files depend on all that it keeps."""
 
 import json
 import os
-import signal
-import subprocess
 import sys
-import time
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from events import reach
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers import (
@@ -26,27 +21,6 @@ from transformers import (
 options = set(sys.argv[1:])
 is_random = "steady" not in options
 norms = []
-
-
-def reach(hook, step):
-    plan = Path(".plan")
-    for line in plan.read_text().splitlines() if plan.exists() else []:
-        event, *place = line.split()
-        if place != [os.environ["RANK"], hook, str(step)] or Path(f".done {line}").exists():
-            continue
-        Path(f".done {line}").touch()
-        if event == "kill":
-            os.kill(os.getpid(), signal.SIGKILL)
-        if event == "raise":
-            raise ValueError("The script has a bug.")
-        handler = signal.getsignal(signal.SIGTERM)
-        if event == "stop":
-            Path("ready for SIGTERM").touch()
-        else:
-            size = event.removeprefix("resize=")
-            subprocess.run([sys.executable, "-m", "shoal", "resize", "run", size], check=True)
-        while not handler.__self__.wants_leave:
-            time.sleep(0.01)
 
 
 class Model(nn.Module):

@@ -270,6 +270,37 @@ RESTARTED_TRAINER = (
         "If activation checkpointing is switched during training, a restart leaves the model's attributes.",
     ),
 )
+_RESTARTED_LIGHTNING = PrivateNames(
+    "lightning.pytorch",
+    {
+        "callbacks:ModelCheckpoint": "_last_checkpoint_saved _last_time_checked _link_checkpoint",
+        "callbacks:Timer": "_end_time _offset _start_time",
+        "core:LightningModule": "_current_fx_name _metric_attributes _trainer",
+        "loggers:CSVLogger": "_experiment _root_dir _save_dir _version",
+        "loggers:TensorBoardLogger": "_experiment _root_dir _version",
+        "loops.evaluation_loop:_EvaluationLoop": "_last_val_dl_reload_epoch _max_batches _results",
+        "loops.fit_loop:_FitLoop": "_combined_loader _combined_loader_states_to_load _data_fetcher "
+        "_last_train_dl_reload_epoch _should_accumulate",
+        "loops.optimization.automatic:_AutomaticOptimization": "_skip_backward _training_step",
+        "loops.progress:": "_BaseProgress",
+        "loops.training_epoch_loop:_TrainingEpochLoop": "_results _should_check_val_fx _warning_cache",
+        "plugins:Precision": "_after_closure",
+        "strategies:Strategy": "_optimizers",
+        "trainer:Trainer": "_accelerator_connector _checkpoint_connector _data_connector "
+        "_logger_connector _run _run_stage _signal_connector",
+        "trainer.connectors.callback_connector:_CallbackConnector": "_default_root_dir",
+        "trainer.connectors.checkpoint_connector:_CheckpointConnector": "_ckpt_path",
+        "trainer.connectors.logger_connector.result:": "_Metadata _Sync",
+        "trainer.connectors.logger_connector.result:_ResultMetric": "_computed _forward_cache",
+    },
+)
+_MERGED_METRICS = PrivateNames(
+    "torchmetrics", {":Metric": "_reduce_states _reductions _update_count"}
+)
+RESTARTED_LIGHTNING = {
+    package: (replace(_RESTARTED_LIGHTNING, package=package), _MERGED_METRICS)
+    for package in ("lightning.pytorch", "pytorch_lightning")
+}
 TRANSFORMER_BLOCKS = PrivateNames(
     "transformers.modeling_utils",
     {":PreTrainedModel": "_no_split_modules"},

@@ -275,6 +275,7 @@ class Attributes:
         """Make these changes. Return why each owner that is left as it is cannot have them."""
         left = list_left(entries)
         values: dict[Key, Any] = {}
+        components: dict[int, Any] = {}
         for key, data in zip(map(Key._make, entries), entries.values(), strict=True):
             if (
                 isinstance(data, bytes)
@@ -282,7 +283,7 @@ class Attributes:
                 and key.owner not in left
             ):
                 try:
-                    values[key] = pickles.load(data, self._objects, shared)
+                    values[key] = pickles.load(data, self._objects, shared, components)
                 except pickle.UnpicklingError as error:
                     left[key.owner] = f"{_show(key)} cannot be loaded. {error}".removesuffix(".")
         pieces: dict[str, dict[int, Any]] = {}
@@ -309,6 +310,7 @@ class Attributes:
         for path, present in sample(tensors).items():
             if present != self._restored_samples.get(path):
                 _restore_tensor(tensors[path], values[path])
+        _restore_aliases(tensors, values)
         self._restored_samples = sample(tensors)
 
     def _restore_leaf(self, key: Key, data: bytes) -> None:
@@ -355,6 +357,16 @@ def _restore_items(node: Node, items: Iterable[Any]) -> None:
     container.clear()
     add = container.update if isinstance(container, set) else container.extend
     add(items)
+
+
+def _restore_aliases(tensors: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> None:
+    """Training may have given two tensors one memory, by assigning to ``data``. A checkpoint keeps that."""
+    first: dict[tuple[Any, ...], Tensor] = {}
+    for path, tensor in tensors.items():
+        value = values[path]
+        other = first.setdefault((value.data_ptr(), value.shape, value.stride()), tensor)
+        if value.numel() and other.data_ptr() != tensor.data_ptr():
+            tensor.data = other.data
 
 
 def _restore_tensor(tensor: Tensor, value: Tensor) -> None:

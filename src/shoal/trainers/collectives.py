@@ -19,7 +19,7 @@ from shoal._support.tensors import is_dense
 
 _METHODS = Patch(
     "The collectives of `torch.distributed.ProcessGroup`, and after one of them a `TorchFunctionMode`",
-    active="Under `--adapt transformers`, in the forward passes of a process's first step",
+    active="In the forward passes of a restarted trainer's first step",
     purpose="A run whose loss depends on the other ranks keeps its size.",
 )
 # Each torch has only some of them. Their first argument receives the result.

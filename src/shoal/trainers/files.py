@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from shoal._support.file_events import unobserved
 from shoal._support.fs import write_json
@@ -33,6 +33,14 @@ if TYPE_CHECKING:
     from shoal.trainers.peers import Peers
 
 
+class Directories(Protocol):
+    """Those to which a trainer writes."""
+
+    def list_all(self) -> list[Path]: ...
+    def state_dict(self) -> dict[str, Any]: ...
+    def load_state_dict(self, state: dict[str, Any], /) -> None: ...
+
+
 class Saves:
     """The framework's saves, numbered from 1 over all trainings. The ranks of a disk share the journal.
 
@@ -40,7 +48,7 @@ class Saves:
     these two points are kept, and no others.
 
     Attributes:
-        count: The saves that have begun.
+        count: The saves that have begun. Those between two marks count as one.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -73,7 +81,7 @@ class Saves:
 
     @contextmanager
     def recording(self, output_dir: Path) -> Iterator[None]:
-        self.count += 1
+        self.count = self._marked + 1
         self._journal.note_checkpoint()  # Any mark may become one.
         moment = Moment(self.count, time.time_ns())
         try:
@@ -127,7 +135,23 @@ class RunFiles:
             with unobserved():
                 bucket_files.store_record(self.logs.record)
 
-    def repeat_choice(self, peers: Peers, own: Any, saved: list[Any] | None) -> Any:
+    def follow_first_attempt(
+        self, peers: Peers, directories: Directories, saved: list[dict[str, Any]] | None
+    ) -> bool:
+        """Watch a trainer's logs. If there was an earlier attempt, move it there and return True. Collective.
+
+        Args:
+            saved: Each rank's part of the mark, which has their state as ``directories``.
+        """
+        self.logs.add_outputs(directories.list_all())
+        chosen = saved and [state["directories"] for state in saved]
+        if (first := self._repeat_choice(peers, directories.state_dict(), chosen)) is not None:
+            self._take_turns(peers, lambda: directories.load_state_dict(first))
+            self.logs.follow_links()
+            self.logs.add_outputs(directories.list_all())
+        return first is not None
+
+    def _repeat_choice(self, peers: Peers, own: Any, saved: list[Any] | None) -> Any:
         """Return what this rank has chosen at this point of an earlier attempt, or None. Collective.
 
         A rank that did not exist then gets rank 0's choice.
@@ -148,7 +172,7 @@ class RunFiles:
                 bucket_files.store_record(path)
         return earlier and earlier[peers.rank if peers.rank < len(earlier) else 0]
 
-    def take_turns(self, peers: Peers, action: Callable[[], None]) -> None:
+    def _take_turns(self, peers: Peers, action: Callable[[], None]) -> None:
         """Run ``action`` on rank 0, and then on the others, one at a time on each disk. Collective."""
         if peers.rank == 0:
             action()
@@ -162,17 +186,18 @@ class RunFiles:
 
     def begin(
         self, peers: Peers, saved: list[dict[str, Any]] | None, step: int, step_save: Path
-    ) -> None:
+    ) -> bool:
         """End the set-up, and take the files back to ``saved``, or to the run's start. Collective.
 
-        Only a process's first call does that. If a rank dies here, the next attempt repeats all of it.
+        Only a process's first call does that, and returns True. If a rank dies here, the next attempt
+        repeats all of it.
 
         Args:
             step: The mark's.
             step_save: The directory in which the framework saves that step.
         """
         if self._has_begun:
-            return
+            return False
         self._has_begun = True
         marks = [state["logs"] for state in saved or ()]
         self.saves.go_back(saved[0]["saves"] if saved else 0)
@@ -184,7 +209,7 @@ class RunFiles:
             self._follow_role(peers, rewind, step)
             end_setup()
             peers.gather(None)
-            self.take_turns(peers, lambda: self._go_back(rewind, peers, step_save))
+            self._take_turns(peers, lambda: self._go_back(rewind, peers, step_save))
         removed = self.logs.continue_events(rewind)
         if removed and worker_env.bucket_url:
             bucket_files.delete_later(list(map(bucket_files.name_key, removed)))
@@ -192,6 +217,7 @@ class RunFiles:
             self.logs.inherit(marks)
             self._is_primary = True
             self._store_record()
+        return True
 
     def _follow_role(self, peers: Peers, rewind: Rewind, step: int) -> None:
         if (saved := find_saved_files()) is None:

@@ -25,7 +25,7 @@ BOUNDARY_SECONDS = 10.0
 _UNWIND_SECONDS = 0.5
 _HANDLERS = Patch(
     "The handlers of `SIGTERM`, `SIGUSR1`, `SIGUSR2` and `SIGRTMAX`, and Python's wakeup descriptor",
-    active="Under `--adapt transformers`, during `train()`",
+    active="While a restarted trainer trains",
     purpose="The rank writes a checkpoint before it exits.",
 )
 os.register_at_fork(after_in_child=_HANDLERS.undo)

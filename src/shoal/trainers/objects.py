@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import enum
 import itertools
+import sys
 from collections import UserDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -71,6 +72,25 @@ class Node:
         return f"{self.owner}.{key}" if is_independent else self.owner
 
 
+def make_script_root() -> Root:
+    """Return the root of the script's global variables."""
+    script = sys.modules["__main__"]
+    special = [name for name in vars(script) if name.startswith("__")]
+    return Root(script, [*special, "__warningregistry__"], has_independent_attributes=True)
+
+
+def list_packages(objects: Iterable[object], frameworks: Collection[str]) -> set[str]:
+    """Return the tool's packages, which define the classes of these objects."""
+    classes = (kind for each in objects for kind in type(each).__mro__)
+    packages = {kind.__module__.partition(".")[0] for kind in classes}
+    return packages - {"shoal", "torch", *frameworks, *sys.stdlib_module_names}
+
+
+def is_own_module(module: str, packages: Collection[str]) -> bool:
+    """Return whether a module is the script's or its tool's."""
+    return module.partition(".")[0] in packages or is_project_module(module)
+
+
 def name_by_class[T](objects: Iterable[T]) -> dict[str, T]:
     """Name each after its class, and number those of one class."""
     named: dict[str, T] = {}
@@ -124,10 +144,8 @@ class ScriptObjects:
                 self._walk(Node(path, path, vars(root.value), root), type(root.value))
 
     def is_own(self, module: str) -> bool:
-        """Return whether a module is the script's or its tool's."""
         if module not in self._is_own:
-            is_tool = module.partition(".")[0] in self._packages
-            self._is_own[module] = is_tool or is_project_module(module)
+            self._is_own[module] = is_own_module(module, self._packages)
         return self._is_own[module]
 
     def may_enter(self, kind: type) -> bool:
@@ -140,6 +158,8 @@ class ScriptObjects:
             return f".{key}"
         if type(key) is tuple and None not in (labels := list(map(self.label, key))):
             return f"[{labels}]"
+        if type(key) is int and key in self.paths:
+            return f"[id({self.paths[key]})]"
         if type(key) in ATOMS or isinstance(key, enum.Enum | np.generic):
             return f"[{key!r}]"
         return f"[{self.paths[id(key)]}]" if id(key) in self.paths else None

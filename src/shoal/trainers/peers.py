@@ -117,6 +117,17 @@ class Peers:
         if receivers:
             self.gather(None)  # The other ranks of a receiver's disk may now read it.
 
+    def send_file(self, source_rank: int, path: Path, *, is_receiver: bool) -> None:
+        """Copy one rank's file to the ``path`` of each receiver."""
+        with file_events.unobserved():
+            own_bytes = path.stat().st_size if self.rank == source_rank else 0
+            replies = self.gather((own_bytes, is_receiver))
+            receivers = [rank for rank, (_, is_wanted) in enumerate(replies) if is_wanted]
+            if self.rank == source_rank:
+                self._send_file(path, own_bytes, receivers)
+            elif is_receiver:
+                self._receive_file(path, replies[source_rank][0], source_rank)
+
     def _send_file(self, path: Path, size_bytes: int, receivers: list[int]) -> None:
         with path.open("rb") as file:
             for start in range(0, size_bytes, _PIECE_BYTES):

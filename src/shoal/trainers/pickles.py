@@ -15,13 +15,22 @@ from torch import Tensor, nn
 
 from shoal._support.classes import find_class, find_global, is_routine, qualify
 from shoal._support.tensors import byte_view, is_dense
-from shoal.fleet.state.safe_globals import is_constructor, may_call, may_create, may_refer
+from shoal.fleet.state.safe_globals import (
+    is_constructor,
+    may_call,
+    may_create,
+    may_refer,
+    restore_state,
+)
 from shoal.fleet.state.unpickler import SafeUnpickler
 from shoal.trainers.objects import ATOMS, ScriptObjects
 
 SMALL_BYTES = 1 << 16
 """A larger tensor that is shaped like a weight, such as its average, is taken to be equal on all ranks."""
 MAX_BYTES = 1 << 26
+# Several owners may hold one of these, as a callback and the trainer do when it swaps the scheduler.
+_COMPONENTS = (torch.optim.lr_scheduler.LRScheduler, torch.optim.Optimizer)
+_SCHEDULE_MODULES = ("torch.optim.lr_scheduler", "torch.optim.swa_utils")
 _VALUE_PACKAGES = ("numpy", "pandas", "pyarrow")
 
 
@@ -56,6 +65,9 @@ def dump(
     pickler = _Pickler(file, name, objects, weight_shapes)
     try:
         pickler.dump(items)
+        for component in pickler.components:  # Their states may add more.
+            pickler.clear_memo()
+            pickler.dump(component.__getstate__())
     except (pickle.PicklingError, TypeError, AttributeError, RecursionError) as error:
         raise Unstorable(items, f"a value that pickle refuses ({error})") from None
     if file.tell() > MAX_BYTES:
@@ -64,13 +76,33 @@ def dump(
     return pickler.stored
 
 
-def load(data: bytes, objects: ScriptObjects, shared: Mapping[str, Tensor]) -> Any:
-    """Invert :func:`dump`. Raises ``pickle.UnpicklingError`` if this process lacks what it names."""
-    return _Unpickler(data, objects, shared).load()
+def load(
+    data: bytes,
+    objects: ScriptObjects,
+    shared: Mapping[str, Tensor],
+    components: dict[int, Any] | None = None,
+) -> Any:
+    """Invert :func:`dump`. Raises ``pickle.UnpicklingError`` if this process lacks what it names.
+
+    Args:
+        components: Give one dict for all pickles of a mark, so that they share the schedulers and
+            optimizers that training has made.
+    """
+    unpickler = _Unpickler(data, objects, shared, {} if components is None else components)
+    items = unpickler.load()
+    for component in unpickler.components:
+        restore_state(component, unpickler.load())
+    return items
+
+
+def _find_function(name: str) -> Any:
+    found = find_global(name)
+    return found.__func__ if isinstance(found, staticmethod) else found
 
 
 def _may_name(value: Callable[..., Any], objects: ScriptObjects) -> bool:
-    return may_refer(value) or objects.is_own(str(getattr(value, "__module__", "")))
+    module = str(getattr(value, "__module__", ""))
+    return may_refer(value) or module in _SCHEDULE_MODULES or objects.is_own(module)
 
 
 class _Pickler(pickle.Pickler):
@@ -83,6 +115,7 @@ class _Pickler(pickle.Pickler):
     ) -> None:
         super().__init__(file, protocol=4)
         self.stored = Stored()
+        self.components: list[Any] = []
         self._name = name
         self._objects = objects
         self._weight_shapes = weight_shapes
@@ -96,6 +129,10 @@ class _Pickler(pickle.Pickler):
         if isinstance(obj, type) or is_routine(obj):
             return self._refer_to_code(obj)
         self.stored.is_mutable = True
+        if isinstance(obj, _COMPONENTS) and may_create(kind) and find_class(qualify(kind)) is kind:
+            if not any(obj is each for each in self.components):
+                self.components.append(obj)
+            return "component", qualify(kind), id(obj)
         return self._refer_to_tensor(obj) if isinstance(obj, Tensor) else None
 
     def _refer_to_code(self, code: Any) -> Any:
@@ -110,7 +147,7 @@ class _Pickler(pickle.Pickler):
             raise Unstorable(code)
         elif may_call(code) or may_create(code) or may_refer(code) or code is getattr:
             return None
-        elif find_global(qualify(code)) is code and _may_name(code, self._objects):
+        elif _find_function(qualify(code)) is code and _may_name(code, self._objects):
             return "function", qualify(code)
         raise Unstorable(code)
 
@@ -140,8 +177,16 @@ class _Pickler(pickle.Pickler):
 
 
 class _Unpickler(SafeUnpickler):
-    def __init__(self, data: bytes, objects: ScriptObjects, shared: Mapping[str, Tensor]) -> None:
+    def __init__(
+        self,
+        data: bytes,
+        objects: ScriptObjects,
+        shared: Mapping[str, Tensor],
+        known: dict[int, Any],
+    ) -> None:
         super().__init__(io.BytesIO(data))
+        self.components: list[Any] = []
+        self._known = known
         self._objects = objects
         self._shared = shared
 
@@ -153,8 +198,14 @@ class _Unpickler(SafeUnpickler):
             case "class", name:
                 kind = find_class(name)
                 found = kind if kind and self._objects.may_enter(kind) else None
+            case "component", name, identity:
+                kind = find_class(name)
+                if kind and issubclass(kind, _COMPONENTS) and may_create(kind):
+                    found = self._known.setdefault(identity, object.__new__(kind))
+                    if not any(found is each for each in self.components):
+                        self.components.append(found)
             case "function", name:
-                function = find_global(name)
+                function = _find_function(name)
                 found = function if function and _may_name(function, self._objects) else None
             case "method", path, name:
                 method = getattr(self._objects.by_path.get(path), name, None)

@@ -36,6 +36,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from shoal._support import file_events
+from shoal._support.torch_internals import version_of
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal._support.worker_thread import WorkerThread
@@ -119,6 +120,7 @@ class _Reached(NamedTuple):
     shared: Mapping[str, Tensor]
     sampled: Reading
     gradients: Mapping[str, Tensor]
+    gradient_versions: dict[str, int]
 
 
 class ScriptRun:
@@ -176,14 +178,13 @@ class Recovery:
         is_sharded: bool,
     ) -> None:
         self.interrupts = Interrupts()
-        self.interrupts.awaits_boundary = is_sharded
         self.attributes: Attributes | None = None
         self.losses: list[Tensor] = []
         self._run = run
         self._peers = run.peers
         self._number = run.trainings
         self._write_framework = write_framework
-        self._is_sharded = is_sharded
+        self.is_sharded = is_sharded
         self._exchange = MarkExchange(run.peers)
         self._reader = TensorReader(is_sample=True)
         self._reached: _Reached | None = None
@@ -192,6 +193,14 @@ class Recovery:
         self._awaits_losses: Order | None = None
         self._has_published = False  # in the present save
         self._ending = threading.Lock()
+
+    @property
+    def is_sharded(self) -> bool:
+        return self.interrupts.awaits_boundary
+
+    @is_sharded.setter
+    def is_sharded(self, is_sharded: bool) -> None:
+        self.interrupts.awaits_boundary = is_sharded
 
     # The places
 
@@ -203,7 +212,9 @@ class Recovery:
     def reach(self, point: Point, gradients: Mapping[str, Tensor] | None = None) -> None:
         """Make ``point`` the one that a checkpoint holds, with the present weights and these gradients."""
         shared = self.attributes.list_shared() if self.attributes else {}
-        self._reached = _Reached(point, shared, self._reader.read(shared), gradients or {})
+        gradients = {} if gradients is None else gradients
+        versions = {name: version_of(gradient) for name, gradient in gradients.items()}
+        self._reached = _Reached(point, shared, self._reader.read(shared), gradients, versions)
         trainer_link.progress.step = max(point.step, self._run.resumed_step)
 
     def forget_point(self) -> None:
@@ -238,7 +249,7 @@ class Recovery:
     def save(self, *, is_on_all_disks: bool) -> bool:
         """Write a checkpoint of the point, and return whether rank 0 has. All ranks must call it."""
         has_saved = True
-        if self._is_sharded and self._reached and self._reached.point.place is not Place.BEGIN:
+        if self.is_sharded and self._reached and self._reached.point.place is not Place.BEGIN:
             self._save_together(self._reached)
         elif self._peers.rank == 0 or (is_on_all_disks and self._peers.is_first_on_disk):
             with self.interrupts.deferred():
@@ -259,6 +270,8 @@ class Recovery:
                 present = TensorReader(is_sample=True).read(reached.shared)
                 if present.join() != reached.sampled.join():
                     return False  # A hook has changed weights since the point.
+                if point.place is not Place.UPDATE and _have_gradients_changed(reached):
+                    return False
                 tree = draft / "tree"
                 if point.place is not Place.BEGIN:
                     self._write_framework(tree / FRAMEWORK)
@@ -330,7 +343,7 @@ class Recovery:
                 also waits for the other ranks to abort or exit, so the process must end with :meth:`exit`.
         """
         try:
-            if not self._is_sharded and self._await_main_thread() and self._reached is not None:
+            if not self.is_sharded and self._await_main_thread() and self._reached is not None:
                 self._save_survivor(self._reached, aborts_sums=aborts_sums)
         except Exception as error:  # After an error of CUDA's, no tensor can be read.
             _log.warning("This rank cannot write its last step: %s", error)
@@ -366,6 +379,11 @@ class Recovery:
                 stream.flush()
         trainer_link.flush()
         os._exit(ResumableStop.exit_code)
+
+
+def _have_gradients_changed(reached: _Reached) -> bool:
+    versions = reached.gradient_versions
+    return any(version_of(each) != versions[name] for name, each in reached.gradients.items())
 
 
 def _move_files(source: Path, target: Path) -> None:

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Mapping
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from shoal._support.tensors import byte_view
 
@@ -65,3 +65,14 @@ class Reading:
 
 def sample(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
     return TensorReader(is_sample=True).read(tensors).split()
+
+
+def list_gradients(model: nn.Module) -> dict[str, Tensor]:
+    weights = model.named_parameters()
+    return {f"gradient {name}": weight.grad for name, weight in weights if weight.grad is not None}
+
+
+def write_gradients(model: nn.Module, tensors: dict[str, Tensor]) -> None:
+    for name, weight in model.named_parameters():
+        if (gradient := tensors.get(f"gradient {name}")) is not None:
+            weight.grad = gradient.to(weight.device, copy=True)

@@ -30,6 +30,9 @@ class TrainerDirectories:
         logs = [board.logging_dir for board in self._boards]
         self._outputs = OutputDirectories([trainer.args.output_dir, *logs], rank=rank)
 
+    def list_all(self) -> list[Path]:
+        return [Path(self._trainer.args.output_dir)]
+
     def list_event_logs(self) -> list[tuple[Path, Any]]:
         return [(Path(board.logging_dir), board.tb_writer) for board in self._boards]
 

@@ -13,6 +13,7 @@ import builtins
 import contextlib
 import ctypes
 import gc
+import importlib
 import io
 import os
 import sys
@@ -141,9 +142,7 @@ def patch_tensorboardx(module: Any) -> None:
 def watch_for_trainers() -> None:
     """Under ``--adapt``, have the adapter applied once the script imports its framework."""
     if worker_env.restarts_trainer:
-        from shoal.trainers.transformers import install
-
-        install()
+        importlib.import_module(f"shoal.trainers.{worker_env.adapted_framework}").install()
     elif worker_env.is_adapted:
         from shoal.integrations import adapt
 

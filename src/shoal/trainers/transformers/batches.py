@@ -58,11 +58,6 @@ def find_whole_sampler(loader: Any, size: int) -> Any:
     return own if size == 1 else None
 
 
-def set_batch_sampler(loader: Any, batch_sampler: Any) -> None:
-    """A DataLoader refuses the assignment."""
-    vars(getattr(loader, "base_dataloader", loader))["batch_sampler"] = batch_sampler
-
-
 def list_first_batches(whole: Any, first_size: int, *, is_even: bool) -> Iterator[Batch]:
     """Yield the first batch of each rank, then the second, and so on, with Accelerate's padding."""
     if first_size == 1:

@@ -7,19 +7,16 @@ first batch ahead, during the step before; and where the step asks for its own.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher
 from torch.utils.data import DataLoader, IterableDataset
 
-from shoal._support.generators import GENERATORS
-from shoal.trainers.attributes import Attributes
-from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark
-from shoal.trainers.objects import ATOMS, Root, ScriptObjects
-from shoal.trainers.transformers.batches import OwnSamplerBatches, set_batch_sampler
+from shoal.trainers.objects import Root
+from shoal.trainers.readings import DataReader, SkipOnce, make_dataset_root, set_batch_sampler
+from shoal.trainers.transformers.batches import OwnSamplerBatches
 
 Fetch = Callable[[Iterator[Any]], Any]
 """``Trainer.get_batch_samples`` for one step."""
@@ -37,10 +34,9 @@ class TrainingData:
 
     def __init__(self, trainer: Any, packages: Collection[str]) -> None:
         self.readings: Mark = {}
-        self._device = trainer.args.device
         self._loader: Any = trainer.callback_handler.train_dataloader
         self._base: Any = getattr(self._loader, "base_dataloader", self._loader)
-        self._attributes = Attributes(ScriptObjects(self._list_roots(trainer), packages))
+        self._reader = DataReader(self._list_roots(trainer), packages, trainer.args.device)
         self._latest: dict[Any, Any] = {}  # from before the last batch that was asked for
         self._own_iterator: Iterator[Any] | None = None
         self._skipped = 0
@@ -50,51 +46,36 @@ class TrainingData:
         batches = batches.batch_sampler if isinstance(batches, BatchSamplerShard) else batches
         # Each rank of the first size has one, and the first stands for a real rank's.
         batches, *others = batches.samplers if isinstance(batches, OwnSamplerBatches) else [batches]
-        dataset = trainer.train_dataset
-        # Its containers hold samples, or a cache of them.
-        attributes = getattr(dataset, "__dict__", {}).items()
-        samples = [
-            n for n, v in attributes if type(v) not in ATOMS and not isinstance(v, GENERATORS)
-        ]
         return {
-            "dataset": Root(dataset, samples, has_independent_attributes=True),
+            "dataset": make_dataset_root(trainer.train_dataset),
             "collator": Root(trainer.data_collator),
             "sampler": Root(getattr(batches, "sampler", None)),
             "batch_sampler": Root(batches),
             **{f"batch_sampler[{number}]": Root(each) for number, each in enumerate(others, 1)},
         }
 
-    def _read(self) -> dict[Any, Any]:
-        return {**read_global_generators(self._device), **self._attributes.scan()}
-
-    def _write(self, reading: dict[Any, Any]) -> None:
-        if reading:
-            entries = {key: value for key, value in reading.items() if isinstance(key, tuple)}
-            self._attributes.restore(entries, {})
-            write_global_generators(reading, self._device)
-
     def begin_epoch(self) -> None:
-        self.readings = {"epoch": self._read()}
+        self.readings = {"epoch": self._reader.read()}
         self._latest = {}
         self._own_iterator = None
 
     def fetch(self, fetch: Fetch, iterator: Iterator[Any]) -> Any:
         """Return the result of ``fetch``, and take the step's readings."""
-        self.readings = self.readings | {"ahead": self._latest, "fetch": self._read()}
+        self.readings = self.readings | {"ahead": self._latest, "fetch": self._reader.read()}
         return fetch(_Announced(self._own_iterator or iterator, self._note_request))
 
     def _note_request(self) -> None:
-        self._latest = self._read()
+        self._latest = self._reader.read()
 
     # After a restart
 
     def resume_epoch(self, mark: Mark, batches: int) -> None:
         """Before the epoch's iterator is made, prepare it for going past ``batches``."""
-        self._write(mark["epoch"])
+        self._reader.write(mark["epoch"])
         self.begin_epoch()
         self._skipped = max(0, batches - _BATCHES_READ_AGAIN) if self._can_skip else 0
         if self._skipped:
-            set_batch_sampler(self._base, _SkipOnce(self._base.batch_sampler, self._skipped))
+            set_batch_sampler(self._base, SkipOnce(self._base.batch_sampler, self._skipped))
 
     @property
     def _can_skip(self) -> bool:
@@ -110,7 +91,10 @@ class TrainingData:
 
     def may_have_drawn(self) -> bool:
         """Return whether the last fetch may have used random numbers, which follow the size."""
-        return getattr(self._base, "num_workers", 0) > 0 or self._read() != self.readings["fetch"]
+        return (
+            getattr(self._base, "num_workers", 0) > 0
+            or self._reader.read() != self.readings["fetch"]
+        )
 
     def go_past(self, iterator: Iterator[Any], mark: Mark, batches: int) -> None:
         """Bring the iterator of :meth:`resume_epoch` to the step of ``mark``."""
@@ -118,16 +102,16 @@ class TrainingData:
         for _ in range(remaining - 1):
             next(iterator, None)
         if remaining:
-            self._write(mark["ahead"])
+            self._reader.write(mark["ahead"])
             self._note_request()
             next(iterator, None)
         if self._skipped:
             set_batch_sampler(self._base, self._base.batch_sampler.whole)
-        self._write(mark["fetch"])
+        self._reader.write(mark["fetch"])
 
     def read_again(self, mark: Mark, batches: int, epoch: int) -> None:
         """Start the epoch once more, and this time read all batches up to the step of ``mark``."""
-        self._write(mark["epoch"])
+        self._reader.write(mark["epoch"])
         if hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(epoch)
         self._skipped = 0
@@ -148,25 +132,3 @@ class _Announced:
     def __next__(self) -> Any:
         self._announce()
         return next(self._iterator)
-
-
-class _SkipOnce:
-    """Unlike Accelerate's ``SkipBatchSampler``, it lets ``set_epoch`` through and skips in only one epoch."""
-
-    def __init__(self, batch_sampler: Any, batches: int) -> None:
-        self.whole = batch_sampler
-        self._batches = batches
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.whole, name)
-
-    def __len__(self) -> int:
-        return len(self.whole)
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._skip(iter(self.whole))
-
-    def _skip(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """A loader with processes makes an iterator that it never starts."""
-        count, self._batches = self._batches, 0
-        yield from itertools.islice(batches, count, None)

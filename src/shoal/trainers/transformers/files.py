@@ -66,8 +66,7 @@ class TrainerFiles:
         self._directories = TrainerDirectories(trainer, rank=peers.rank)
         self._best = _Best(*saved[0]["best"]) if saved and saved[0]["best"] else None
         save_without_secrets()
-        self._files.logs.add_outputs([self._output_dir])
-        self._follow_first_attempt()
+        self._files.follow_first_attempt(peers, self._directories, saved)
         self._directories_state = self._directories.state_dict()
 
     @property
@@ -77,14 +76,6 @@ class TrainerFiles:
     @property
     def _step_save(self) -> Path:
         return self._output_dir / f"{PREFIX_CHECKPOINT_DIR}-{self._trainer.state.global_step}"
-
-    def _follow_first_attempt(self) -> None:
-        saved = self._saved and [state["directories"] for state in self._saved]
-        first = self._files.repeat_choice(self._peers, self._directories.state_dict(), saved)
-        if first is not None:
-            self._files.take_turns(self._peers, lambda: self._directories.load_state_dict(first))
-            self._files.logs.follow_links()
-            self._files.logs.add_outputs([self._output_dir])
 
     def state(self) -> dict[str, Any]:
         """Return this rank's part of a mark, as JSON values."""

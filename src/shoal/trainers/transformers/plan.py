@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from torch.distributed.tensor import DTensor
 
 from shoal._support.created_files import digest_arguments
+from shoal.trainers.training import SizePlan
 
 # A script may compute these from its world size.
 _PLANNED_ARGUMENTS = (
@@ -19,26 +20,20 @@ _PLANNED_ARGUMENTS = (
 
 
 @dataclass(kw_only=True)
-class Plan:
-    """What a training's first start has fixed. Every checkpoint holds it.
+class Plan(SizePlan):
+    """Adds what a script may compute from its world size, and how the training has begun.
 
     Attributes:
-        size: The world size whose steps the training takes.
         command: A digest of the command that gave the ``arguments``.
         steps: Those of an epoch and of the whole training, once they are known.
         checkpoint, state: The script's own ``resume_from_checkpoint``, and its ``trainer_state.json``.
-        size_reason: Why the training cannot change its size, if it cannot.
-        said: The owners of which a warning has said that they do not travel.
     """
 
-    size: int
     command: str
     arguments: dict[str, Any]
     steps: tuple[int, int] | None = None
     checkpoint: str | None = None
     state: str | None = None
-    size_reason: str = ""
-    said: tuple[str, ...] = field(default_factory=tuple[str, ...])
 
     @property
     def batches(self) -> int:

@@ -6,14 +6,12 @@ import copy
 import dataclasses
 import inspect
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from accelerate.utils import DistributedType
 from torch import nn
@@ -27,9 +25,15 @@ from shoal.fleet.script.stack import is_project_module
 from shoal.integrations.shared.attributes import patching
 from shoal.trainers import pickles
 from shoal.trainers.generators import read_global_generators, write_global_generators
-from shoal.trainers.objects import MODEL, Root, ScriptObjects, name_by_class
+from shoal.trainers.objects import (
+    MODEL,
+    Root,
+    ScriptObjects,
+    list_packages,
+    make_script_root,
+    name_by_class,
+)
 
-_FRAMEWORKS = frozenset({"accelerate", "shoal", "torch", "transformers", *sys.stdlib_module_names})
 _LOAD_METHODS = ("_load_from_checkpoint", "_load_optimizer_and_scheduler")
 _TOTALS = ("current_flos", "_total_loss_scalar", "_globalstep_last_logged")
 _WEIGHT_LISTS = ("params", "param_names")
@@ -41,14 +45,11 @@ _CHECKPOINTING_ATTRIBUTES = (
 
 
 def list_tool_packages(trainer: Any) -> set[str]:
-    classes = (*type(trainer).__mro__, *type(trainer.model).__mro__)
-    return {kind.__module__.partition(".")[0] for kind in classes} - _FRAMEWORKS
+    return list_packages([trainer, trainer.model], ("accelerate", "transformers"))
 
 
 def find_objects(trainer: Any, *, is_sharded: bool) -> ScriptObjects:
     """Name the script's objects. The framework's checkpoint has all of a sharded model."""
-    script = sys.modules["__main__"]
-    special = [name for name in vars(script) if name.startswith("__")]
     callbacks = name_by_class(filter(_keeps_state, trainer.callback_handler.callbacks))
     optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
     roots = {
@@ -63,7 +64,7 @@ def find_objects(trainer: Any, *, is_sharded: bool) -> ScriptObjects:
         "compute_loss_func": Root(trainer.compute_loss_func),
         "data_collator": Root(trainer.data_collator),
         "trainer": Root(trainer, list_assigned_names(Trainer)),
-        "script": Root(script, [*special, "__warningregistry__"], has_independent_attributes=True),
+        "script": make_script_root(),
     }
     skipped = (Dataset, DataLoader, ProgressCallback, *[nn.Module] * is_sharded)
     packages = list_tool_packages(trainer)
@@ -209,14 +210,3 @@ def _as_single_process(trainer: Any) -> Iterator[None]:
 
 def _list_states(trainer: Any) -> list[Any]:
     return list(filter(None, (trainer.args.distributed_state, trainer.accelerator.state)))
-
-
-def list_gradients(model: nn.Module) -> dict[str, torch.Tensor]:
-    weights = model.named_parameters()
-    return {f"gradient {name}": weight.grad for name, weight in weights if weight.grad is not None}
-
-
-def write_gradients(model: nn.Module, tensors: dict[str, torch.Tensor]) -> None:
-    for name, weight in model.named_parameters():
-        if (gradient := tensors.get(f"gradient {name}")) is not None:
-            weight.grad = gradient.to(weight.device, copy=True)

@@ -11,14 +11,12 @@ update and its hooks, gets the marks at their place, and runs what follows by it
 from __future__ import annotations
 
 import functools
-import logging
 import os
 import sys
-import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from transformers import trainer as trainer_module
@@ -28,30 +26,26 @@ from transformers.trainer_utils import get_last_checkpoint
 from shoal._support import file_events, private_names
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
-from shoal._support.worker_thread import set_worker_gpu
 from shoal.errors import UsageError
 from shoal.integrations.shared.attributes import patching
 from shoal.trainers import first_step
-from shoal.trainers.attributes import Attributes, show_path
-from shoal.trainers.collectives import CollectiveWatch
+from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators, write_global_generators
-from shoal.trainers.interrupts import Interrupted
 from shoal.trainers.marks import Mark
-from shoal.trainers.recovery import FRAMEWORK, Place, Point, Recovery, Saved, ScriptRun
+from shoal.trainers.readings import set_batch_sampler
+from shoal.trainers.recovery import FRAMEWORK, Place, Point, Saved, ScriptRun
+from shoal.trainers.tensors import list_gradients, write_gradients
+from shoal.trainers.training import RestartedTraining, open_training
 from shoal.trainers.transformers import arguments, batches, evaluation
 from shoal.trainers.transformers import plan as plans
 from shoal.trainers.transformers import state as states
 from shoal.trainers.transformers.data import TrainingData
 from shoal.trainers.transformers.files import TrainerFiles
 
-_log = logging.getLogger(__name__)
-
 _OTHER_DRAWS = (
     "The first step at this size has other values than its first attempt. That is right if the data set "
     "or the collator draws random numbers."
 )
-
-_find_run = functools.cache(ScriptRun)
 
 
 def run_training(
@@ -64,41 +58,23 @@ def run_training(
     """Call the framework's ``train``. If the ranks change, the process exits instead of returning."""
     for names in private_names.RESTARTED_TRAINER:
         names.check()
-    for notify in trainer_link.on_training:
-        notify()
-    if trainer.args.device.type == "cuda":
-        set_worker_gpu(torch.cuda.current_device())
-    run = _find_run()
     with ExitStack() as stack:
-        tree = stack.enter_context(run.checkpoints.reserving_tree(worker_env.name))
-        training = Training(trainer, run, run.open_saved(tree), stack)
-        stack.callback(training.close)
+        training = Training(trainer, *open_training(stack, trainer.args.device), stack)
         checkpoint = training.prepare(resume_from_checkpoint)
         with training.surviving():
             return train(trainer, checkpoint, *args, **kwargs)
 
 
-class Training:
-    """One rank's part. What it changes in the trainer is undone when ``stack`` closes."""
-
+class Training(RestartedTraining[plans.Plan]):
     def __init__(self, trainer: Any, run: ScriptRun, saved: Saved | None, stack: ExitStack) -> None:
         self._trainer = trainer
-        self._run = run
-        self._peers = run.peers
-        self._saved = saved
-        self._stack = stack
-        self._is_sharded = plans.is_sharded(trainer)
-        write = functools.partial(states.write_checkpoint, trainer, is_sharded=self._is_sharded)
-        self._recovery = Recovery(run, write, is_sharded=self._is_sharded)
-        first_size = worker_env.first_size or self._peers.size
+        size, is_sharded = run.peers.size, plans.is_sharded(trainer)
         stored = saved and saved.point.common["plan"]
-        self._plan = plans.make_plan(trainer.args, first_size, self._peers.size, stored)
+        plan = plans.make_plan(trainer.args, worker_env.first_size or size, size, stored)
+        write = functools.partial(states.write_checkpoint, trainer, is_sharded=is_sharded)
+        super().__init__(run, saved, stack, plan, write, is_sharded=is_sharded)
 
-        # The checkpoint's point, until the loop has come to its place.
-        self._pending: Point | None = None
         self._is_muted = False
-        self._is_epoch_resumed = False
-        self._expected_losses: dict[str, list[str]] = {}
         self._epoch = -1
         self._index = 0  # The finished steps of this epoch.
         self._ended_index = 0  # Those of the last epoch that has ended.
@@ -107,12 +83,9 @@ class Training:
         self._norm: Any = None
         self._update: dict[str, Any] = {}
         self._marks: list[Mark] = []
-        self._watch: CollectiveWatch | None = None
-        self._is_first_step = True
         self._first_batches: batches.FirstSizeBatches | batches.OwnSamplerBatches | None = None
         self._until_epoch = stack.enter_context(ExitStack())
         self._until_fetch = stack.enter_context(ExitStack())
-        self._until_update = stack.enter_context(ExitStack())
         self._files: TrainerFiles
         self._data: TrainingData
 
@@ -150,11 +123,6 @@ class Training:
                 "DeepSpeed options as before, or start a new run."
             )
 
-    def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-        method = getattr(owner, name)
-        wrapped = functools.update_wrapper(functools.partial(wrapper, method), method)
-        self._stack.enter_context(patching(owner, **{name: wrapped}))
-
     def _choose_own_checkpoint(self, requested: Any) -> Any:
         """The script's ``resume_from_checkpoint`` counts only at the training's first start."""
         plan = self._plan
@@ -186,21 +154,9 @@ class Training:
     def _fit_to_size(self) -> None:
         trainer, plan, size = self._trainer, self._plan, self._peers.size
         reason = plans.explain_fixed_size(trainer, has_replicas=worker_env.is_sharded_run)
-        progress = trainer_link.progress
-        progress.batches = plan.batches
-        progress.local_batch = plan.arguments["per_device_train_batch_size"]
-        progress.size_reason = plan.size_reason = plan.size_reason or reason
+        self._accept_size(plan.batches, plan.arguments["per_device_train_batch_size"], reason)
         if size == plan.size:
             return
-        has_trained_so = self._saved is not None and len(self._saved.point.marks) == size
-        if plan.batches % size or (plan.size_reason and not has_trained_so):
-            self._refuse_size(plan.size_reason)
-        if self._saved is None and self._peers.rank == 0:
-            trainer_link.record(
-                "note",
-                text=f"The script's set-up has seen a world size of {size}. If it computes its batch or "
-                f"its rate from that, start a new run with all {plan.size} workers.",
-            )
         vars(trainer.args).update(plan.arguments)  # The script may save them after its training.
         self._stack.enter_context(arguments.accumulating(trainer.args, plan.batches // size))
         self._stack.enter_context(
@@ -209,11 +165,6 @@ class Training:
         self._wrap(trainer, "get_train_dataloader", self._make_first_loader)
         arguments.save_first_size(plan.size)
         evaluation.keep_first_losses(plan.size)
-
-    def _refuse_size(self, reason: str) -> NoReturn:
-        trainer_link.progress.size_reason = reason
-        trainer_link.progress.wants_other_size = True
-        self._recovery.exit()
 
     def _make_first_loader(self, make_loader: Callable[[], Any], *more: Any, **named: Any) -> Any:
         if more or named:  # as the batches that a tool's own resume skips
@@ -233,7 +184,7 @@ class Training:
             self._first_batches = self._repeat_own_samplers(make_loader, loader)
             vars(loader)["sampler"] = self._first_batches  # A callback may call its `set_epoch`.
         if self._first_batches is not None:
-            batches.set_batch_sampler(loader, self._first_batches)
+            set_batch_sampler(loader, self._first_batches)
         return loader
 
     def _repeat_own_samplers(self, make_loader: Callable[[], Any], loader: Any) -> Any:
@@ -286,39 +237,6 @@ class Training:
         is_complete = saved.point.step - self._run.steps >= planned
         return is_complete and max_steps > planned and not saved.is_past
 
-    # A failure
-
-    @contextmanager
-    def surviving(self) -> Iterator[None]:
-        """Hand over if the block is interrupted, or fails because another rank has."""
-        recovery = self._recovery
-        # The script may catch its error, and then free the model.
-        save = weakref.WeakMethod(recovery.save_after_failure)
-
-        def save_unless_freed() -> None:
-            if method := save():
-                method()
-
-        trainer_link.on_script_error = save_unless_freed
-        with recovery.interrupts.listening(recovery.hand_over):
-            try:
-                try:
-                    yield
-                except Exception:
-                    self._until_update.close()
-                    if self._peers.has_lost_rank():
-                        recovery.hand_over()
-                    raise
-                recovery.interrupts.check()
-            except Interrupted:
-                recovery.hand_over()
-            if recovery.interrupts.wants_leave:
-                recovery.exit()
-
-    def close(self) -> None:
-        self._run.trainings += 1
-        self._run.steps += self._trainer.state.global_step
-
     # The callbacks
 
     def _call_event(
@@ -334,7 +252,7 @@ class Training:
         return control
 
     def _begin_training(self) -> None:
-        trainer, progress = self._trainer, trainer_link.progress
+        trainer = self._trainer
         self._objects = states.find_objects(trainer, is_sharded=self._is_sharded)
         optimized = [each for group in trainer.optimizer.param_groups for each in group["params"]]
         self._attributes = self._recovery.attributes = Attributes(self._objects, optimized)
@@ -349,10 +267,7 @@ class Training:
             self._recovery.save(is_on_all_disks=True)
         else:
             self._resume_training(self._pending)
-        if progress.resumed_step < 0:
-            progress.resumed_step = max(self._run.resumed_step, self._count_steps())
-        progress.step = max(progress.resumed_step, self._count_steps())
-        progress.total_steps = self._run.steps + trainer.state.max_steps
+        self._report_start(trainer.state.max_steps)
 
     def _begin_epoch(self) -> None:
         self._epoch += 1
@@ -394,32 +309,11 @@ class Training:
     def _run_pass(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._is_muted:
             return torch.zeros((), device=self._trainer.args.device)
-        # A sharded model's own collectives reach every loss.
-        if not self._is_first_step or self._plan.size_reason or self._is_sharded:
-            return run(*args, **kwargs)
-        self._watch = watch = CollectiveWatch()
-        try:
-            return run(*args, **kwargs)
-        finally:
-            watch.close()
+        return self._run_watched(run, *args, **kwargs)
 
     def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
-        if self._watch is not None:
-            self._watch.close()
-            if kind := self._watch.find_source(loss):
-                self._keep_size(f"The loss depends on all ranks, through a {kind}.")
-            self._watch = None
-        self._recovery.losses.append(loss.detach())
+        self._note_loss(loss)
         return backward(loss, **kwargs)
-
-    def _keep_size(self, reason: str) -> None:
-        plan, size = self._plan, self._peers.size
-        if size != plan.size and not plan.size_reason:
-            self._warn(
-                f"{reason} So the steps on {size} worker(s) are not those of a world size of "
-                f"{plan.size}. To get those, start a new run with --workers {plan.size}."
-            )
-        trainer_link.progress.size_reason = plan.size_reason = reason
 
     def _keep_norm(self, get_norm: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The loop logs the norm from a variable of its own."""
@@ -434,13 +328,7 @@ class Training:
         losses = [float(loss) for loss in self._recovery.losses]  # This waits for the sums.
         self._update = {"norm": norm, "losses": losses}
         self._marks = self._exchange()
-        all_losses = [mark["update"]["losses"] for mark in self._marks]
-        self._report(first_step.compare_losses(self._expected_losses, all_losses))
-        self._expected_losses = {}
-        self._recovery.end_passes(all_losses)
-        if not self._is_sharded:
-            self._until_update.enter_context(self._recovery.interrupts.deferred())
-            self._recovery.forget_point()
+        self._begin_update(self._marks)
 
     def _note_update(self) -> None:
         trainer = self._trainer
@@ -497,8 +385,8 @@ class Training:
 
     # Marks
 
-    def _count_steps(self) -> int:
-        return self._run.steps + self._trainer.state.global_step
+    def _count_own_steps(self) -> int:
+        return self._trainer.state.global_step
 
     def _exchange(self) -> list[Mark]:
         trainer = self._trainer
@@ -518,7 +406,7 @@ class Training:
         common = self._common | {"plan": dict(vars(self._plan)), "is_sharded": self._is_sharded}
         if place is Place.UPDATE:
             point = Point(place, self._count_steps() + 1, marks, common)
-            self._recovery.reach(point, states.list_gradients(self._trainer.model))
+            self._recovery.reach(point, list_gradients(self._trainer.model))
             return
         if not self._is_sharded:
             common["rates"] = states.read_rates(self._trainer, self._objects)
@@ -528,10 +416,6 @@ class Training:
 
     # After a restart
 
-    def _find_mark(self, point: Point) -> Mark:
-        """A rank that is new continues as the last one, since rank 0 may have duties of its own."""
-        return point.marks[min(self._peers.rank, len(point.marks) - 1)]
-
     def _find_readings(self, point: Point) -> Mark:
         mark = self._find_mark(point)
         if point.place is not Place.FINISH:
@@ -539,20 +423,13 @@ class Training:
         return {"epoch": mark.get("epoch", {}) if self._index else {}, "ahead": {}, "fetch": {}}
 
     def _resume_training(self, point: Point) -> None:
-        assert self._saved is not None
         trainer = self._trainer
-        if other := self._attributes.list_other_weights(point.frozen):
-            raise UsageError(
-                f"The frozen weight {show_path(other[0])} is not the one that this run has trained with, "
-                "and its checkpoints do not hold it. Load the same base model, in the same precision."
-            )
+        self._prepare_checks(point)
         if point.common.get("is_optimizer_new"):
             trainer.optimizer.state.clear()
         self._say_left(self._restore(point))
         if point.place is Place.FINISH:
             trainer.control.should_training_stop = False
-        elif point.place is Place.START and len(point.marks) == self._peers.size:
-            self._expected_losses = self._saved.losses
         self._until_epoch.enter_context(patching(trainer.args, eval_on_start=False))
 
     def _restore(self, point: Point) -> dict[str, str]:
@@ -566,7 +443,7 @@ class Training:
         states.write_totals(trainer, totals, peers.rank, peers.size)
         if point.place is Place.UPDATE:
             states.write_rates(trainer, self._objects, point.common["update"][0])
-            states.write_gradients(trainer.model, tensors)
+            write_gradients(trainer.model, tensors)
         else:
             states.write_rates(trainer, self._objects, point.common.get("rates", b""))
         write_global_generators(mark["generators"], trainer.args.device)
@@ -580,15 +457,6 @@ class Training:
                 self._restore(point)
         self._pending = None
         self._is_muted = False
-
-    def _say_left(self, own: dict[str, str]) -> None:
-        left = {k: v for each in reversed(self._peers.gather(own)) for k, v in each.items()}
-        for owner in sorted(left.keys() - self._plan.said):
-            self._plan.said += (owner,)
-            self._warn(
-                f"A restart cannot restore {owner}, because {left[owner]}. So it continues as "
-                "after the trainer's own resume_from_checkpoint."
-            )
 
     def _fetch_again(self, point: Point, fetch: Callable[..., Any], iterator: Iterator[Any]) -> Any:
         data, readings = self._data, self._find_readings(point)
@@ -616,21 +484,6 @@ class Training:
     def _compare_batches(self, point: Point) -> list[str]:
         old = [mark["batches"]["digests"] for mark in point.marks]
         return first_step.compare_batches(old, self._peers.gather(self._digests))
-
-    def _report(self, differences: list[str]) -> None:
-        if differences:
-            assert self._saved is not None
-            point = self._saved.point
-            step = point.step - self._run.steps + (point.place is Place.START)
-            self._warn(
-                f"Step {step} differs from its first attempt after the restart: "
-                f"{'; '.join(differences)}. So the result is not torchrun's. If the script, its data or "
-                "the hardware have not changed, it depends on state that shoal cannot restore."
-            )
-
-    def _warn(self, text: str) -> None:
-        if self._peers.rank == 0:
-            _log.warning("%s", text)
 
     def _begin_repeated_step(self, point: Point) -> None:
         trainer = self._trainer

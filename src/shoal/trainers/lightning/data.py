@@ -1,0 +1,156 @@
+"""Bring a restarted ``Trainer``'s loader to its position in the epoch.
+
+Its batches follow from readings at four times: before the loader was last made anew, at the epoch's start,
+before the latest batch, and at the mark itself. The latest batch is read again, and compared with its digest.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Collection, Iterator
+from typing import Any
+
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader, IterableDataset
+
+from shoal._support.tensors import is_dense
+from shoal.integrations.shared.attributes import patching
+from shoal.trainers.first_step import Digest, digest_batch
+from shoal.trainers.generators import read_global_generators, write_global_generators
+from shoal.trainers.marks import Mark
+from shoal.trainers.objects import Root
+from shoal.trainers.readings import DataReader, SkipOnce, make_dataset_root, set_batch_sampler
+
+
+class TrainingData:
+    """The training loaders of one rank."""
+
+    def __init__(self, trainer: Any, packages: Collection[str]) -> None:
+        self._loop = trainer.fit_loop
+        self._packages = packages
+        self._device = trainer.strategy.root_device
+        self._sections: Mark = {"reload": {}, "epoch": {}, "fetch": {}}
+        self._count = 0  # The batches that this epoch has read.
+        self._digest: Digest = {}
+        self._reader = self._create_reader()
+
+    def _create_reader(self) -> DataReader:
+        roots: dict[str, Root] = {}
+        for number, loader in enumerate(self._loop._combined_loader.flattened):
+            batches = getattr(loader, "batch_sampler", None)
+            sampler = getattr(loader if batches is None else batches, "sampler", None)
+            # Lightning's DistributedSamplerWrapper holds the script's.
+            inner = getattr(getattr(sampler, "dataset", None), "_sampler", None)
+            roots |= {
+                f"dataset {number}": make_dataset_root(getattr(loader, "dataset", None)),
+                f"collator {number}": Root(getattr(loader, "collate_fn", None)),
+                f"generator {number}": Root(loader, vars(loader).keys() - {"generator"})
+                if isinstance(loader, DataLoader)
+                else Root(None),
+                f"batch_sampler {number}": Root(batches),
+                f"sampler {number}": Root(sampler),
+                f"inner sampler {number}": Root(inner),
+            }
+        return DataReader(roots, self._packages, self._device)
+
+    def mark(self) -> Mark:
+        fetched = self._loop._data_fetcher.fetched
+        position = {"count": self._count, "fetched": fetched, "digest": self._digest}
+        return {**self._sections, "present": self._reader.read(), "position": position}
+
+    def set_up(self, setup_data: Any) -> None:
+        """Call the loop's ``setup_data``, which may make the loaders anew."""
+        before, generators = self._loop._combined_loader, read_global_generators(self._device)
+        setup_data()
+        if self._loop._combined_loader is not before:
+            self._sections = self._sections | {"reload": generators}
+            self._reader = self._create_reader()
+
+    def begin_epoch(self) -> None:
+        self._sections = self._sections | {"epoch": self._reader.read(), "fetch": {}}
+        self._count = 0
+
+    def begin_batch(self) -> None:
+        self._sections = self._sections | {"fetch": self._reader.read()}
+        self._count += 1
+
+    def note_batch(self, batch: Any) -> None:
+        self._digest = _digest(batch)
+
+    # After a restart
+
+    def reload(self, mark: Mark) -> None:
+        """Make the loaders anew if the training had, as in that epoch. The loop has the mark's counters."""
+        if mark["reload"]:
+            loop = self._loop
+            epoch = loop._last_train_dl_reload_epoch
+            loop._combined_loader = None
+            write_global_generators(mark["reload"], self._device)
+            with patching(loop.epoch_progress.current, processed=epoch):
+                loop.setup_data()
+
+    def resume_epoch(self, mark: Mark) -> None:
+        self._reader.write(mark["epoch"])
+
+    def go_before_latest(self, mark: Mark, count: int, *, is_resized: bool) -> None:
+        """Prepare the epoch's iterator for giving batch number ``count``, which counts from 1."""
+        fetcher, skipped = self._loop._data_fetcher, count - 1
+        if skipped and self._skip(
+            fetcher, skipped, None if is_resized else mark["position"]["digest"]
+        ):
+            fetcher.fetched += skipped
+        else:
+            for _ in range(skipped):
+                next(fetcher)
+        if fetcher.length is not None and not is_resized:  # Lightning's own resume counts more.
+            fetcher.fetched = mark["position"]["fetched"] - 1
+        self._count = skipped
+        self._reader.write(mark["fetch"])
+
+    def read_latest(self) -> None:
+        self.begin_batch()
+        self.note_batch(next(self._loop._data_fetcher)[0])
+
+    def has_other_batch(self, mark: Mark) -> bool:
+        """A stream is read ahead, so its latest batch has drawn its numbers at an earlier time."""
+        is_known = mark["position"]["count"] and self._loop._data_fetcher.length is not None
+        return bool(is_known) and self._digest != mark["position"]["digest"]
+
+    def arrive(self, mark: Mark) -> None:
+        self._reader.write(mark["present"])
+
+    def _skip(self, fetcher: Any, count: int, expected: Digest | None) -> bool:
+        """Pass batches without reading them, if the next one is then the ``expected`` one."""
+        loader, *others = fetcher.combined_loader.flattened
+        is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
+        if others or not is_plain or isinstance(loader.dataset, IterableDataset):
+            return False
+        iterators = fetcher.combined_loader._iterator.iterators
+        if not loader.num_workers:
+            if not hasattr(iterators[0], "_sampler_iter"):  # A subclass has its own iterator.
+                return False
+            next(itertools.islice(iterators[0]._sampler_iter, count - 1, None))
+            return True
+        if loader.batch_sampler is None:
+            return False
+        # The loader's processes may draw numbers for every sample.
+        if expected is not None and not (
+            expected and _digest(next(_start_at(loader, count))) == expected
+        ):
+            return False
+        iterators[0] = _start_at(loader, count)
+        return True
+
+
+def _start_at(loader: Any, skipped: int) -> Iterator[Any]:
+    other = copy.copy(loader)
+    vars(other).update(persistent_workers=False, _iterator=None)
+    set_batch_sampler(other, SkipOnce(loader.batch_sampler, skipped))
+    return iter(other)
+
+
+def _digest(batch: Any) -> Digest:
+    """It is empty if the batch has no tensor outside the script's own classes."""
+    tensors = list(filter(is_dense, tree_leaves(batch)))
+    return digest_batch(dict(enumerate(tensors))) if tensors else {}

@@ -1,0 +1,70 @@
+"""Let the workers decide a ``Trainer``'s devices. One whose arguments fit them already is left as it is."""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import os
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from shoal._support.worker_env import worker_env
+
+# The arguments of the trainers that have chosen one device, since only `fit` makes them distributed.
+_single_device = weakref.WeakKeyDictionary[Any, dict[str, Any]]()
+
+
+def _count_workers() -> int:
+    return int(os.environ["WORLD_SIZE"])
+
+
+def choose_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Replace numbers of devices and machines that the run does not have."""
+    devices, nodes = options.get("devices", "auto"), options.get("num_nodes", 1)
+    count = int(devices) if str(devices).isdecimal() else 0  # A list, or all, stays as it is.
+    asks_for_several = count > 1 or nodes != 1
+    fits = count == int(os.environ["LOCAL_WORLD_SIZE"]) and count * nodes == _count_workers()
+    if fits or not asks_for_several:
+        return options
+    strategy = options.get("strategy", "auto")
+    chosen = {"strategy": "ddp" if strategy == "auto" else strategy, "num_nodes": 1}
+    return options | chosen | ({"devices": "auto"} if count else {})
+
+
+def note_creation(trainer: Any, options: dict[str, Any]) -> None:
+    if hasattr(trainer.strategy, "num_processes"):
+        _list_workers(trainer.strategy)
+    elif options.get("strategy", "auto") == "auto":
+        _single_device[trainer] = options
+
+
+def _list_workers(strategy: Any) -> None:
+    """Lightning takes all machines to have equally many devices, so show it one machine with all."""
+    devices = strategy.parallel_devices
+    if strategy.num_nodes * len(devices) != _count_workers():
+        strategy.num_nodes = 1
+        strategy.parallel_devices = list(
+            itertools.islice(itertools.cycle(devices), _count_workers())
+        )
+
+
+@contextmanager
+def training_on_workers(trainer: Any) -> Iterator[None]:
+    """Give DDP to a ``Trainer`` for one device, if the run has several. It still evaluates whole data sets."""
+    options = _single_device.get(trainer)
+    if options is None or (worker_env.first_size or _count_workers()) == 1:
+        yield
+        return
+    if not hasattr(trainer.strategy, "num_processes"):
+        kind = type(trainer._accelerator_connector)
+        own = {n: options[n] for n in inspect.signature(kind).parameters if n in options}
+        trainer._accelerator_connector = kind(**own | {"strategy": "ddp", "devices": "auto"})
+        _list_workers(trainer.strategy)
+    connector = trainer._accelerator_connector
+    connector.use_distributed_sampler = options.get("use_distributed_sampler", True)
+    try:
+        yield
+    finally:
+        connector.use_distributed_sampler = False

@@ -1,0 +1,88 @@
+"""What a Lightning training's first start has fixed, and whether another size can take the same steps."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+
+from shoal.trainers.training import SizePlan
+
+_SAMPLED_STEPS = [2**power for power in range(21)]
+
+
+@dataclass(kw_only=True)
+class Plan(SizePlan):
+    """Adds what a script may compute from its world size, and how the training has begun.
+
+    Attributes:
+        local_batch, schedule: 0 and None, until the trainer has its loader and its schedulers.
+        checkpoint: The script's own ``ckpt_path``.
+    """
+
+    accumulation: int
+    local_batch: int = 0
+    schedule: list[str] | None = None
+    checkpoint: str | None = None
+    started_ns: int = field(default_factory=time.time_ns)
+
+    @property
+    def batches(self) -> int:
+        """Those of one step, on all ranks together."""
+        return self.size * self.accumulation
+
+
+def make_plan(trainer: Any, first_size: int, size: int, stored: dict[str, Any] | None) -> Plan:
+    """Return the stored plan. At its own size, the script's present settings count."""
+    accumulation = trainer.accumulate_grad_batches
+    if stored is None:
+        return Plan(size=first_size, accumulation=accumulation)
+    plan = Plan(**stored)
+    if size == plan.size:
+        plan.accumulation, plan.local_batch, plan.schedule = accumulation, 0, None
+    return plan
+
+
+def find_distributed_sampler(loader: Any) -> Any:
+    """Return the loader's, if it is torch's or Lightning's own under a plain ``BatchSampler``."""
+    batches = getattr(loader, "batch_sampler", None)
+    batches = getattr(batches, "present", batches)
+    if not isinstance(loader, DataLoader) or type(batches) is not BatchSampler:
+        return None
+    kind = type(batches.sampler)
+    is_lightnings = kind.__name__ == "DistributedSamplerWrapper" and "lightning" in kind.__module__
+    return batches.sampler if kind is DistributedSampler or is_lightnings else None
+
+
+def explain_fixed_size(trainer: Any) -> str:
+    """Return why another accumulation cannot stand in for another size, or an empty string."""
+    loader, *others = trainer.fit_loop._combined_loader.flattened
+    if not hasattr(trainer.strategy, "num_processes"):
+        return "The Trainer has one device. To train on more, start a new run with --world-size."
+    if not trainer.lightning_module.automatic_optimization:
+        return "The module optimizes manually, so Lightning cannot accumulate its gradients."
+    if others or find_distributed_sampler(loader) is None:
+        return "No single DistributedSampler divides the training data among the ranks."
+    if any(each.interval == "step" and each.frequency > 1 for each in trainer.lr_scheduler_configs):
+        return "A scheduler's frequency counts one rank's batches."
+    return ""
+
+
+def sample_schedule(trainer: Any) -> list[str]:
+    """Describe the functions of the schedulers, which their state lacks and a set-up makes again."""
+    values: list[str] = []
+    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+    for scheduler in schedulers:
+        schedulers += getattr(scheduler, "_schedulers", ())
+        for function in getattr(scheduler, "lr_lambdas", ()):
+            values += (_evaluate(function, step) for step in _SAMPLED_STEPS)
+    return values
+
+
+def _evaluate(function: Any, step: int) -> str:
+    try:
+        return f"{float(function(step)):.9g}"
+    except Exception as error:  # The step may be beyond its end.
+        return type(error).__name__

@@ -1,0 +1,178 @@
+"""Take the steps of a training's first size with another number of ranks.
+
+During the set-up, the loader and the accumulation look as at the first size. So Lightning and the script
+compute the first size's limits and schedules. Only the loop gets the present ranks' batches.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch.utils.data import BatchSampler, DistributedSampler
+
+from shoal.integrations.shared.attributes import patching
+from shoal.trainers.generators import read_global_generators, write_global_generators
+from shoal.trainers.lightning.plan import Plan, find_distributed_sampler
+from shoal.trainers.readings import set_batch_sampler
+from shoal.trainers.training import wrap
+
+Batch = list[Any]
+
+
+class FirstSizeBatches:
+    """One rank's share of the batches that the first size's ranks would get.
+
+    A rank's last batch in a step is that of the same rank at the first size, because Lightning logs it.
+    A last step that the ranks cannot share equally is padded with batches that get no weight.
+
+    Attributes:
+        present: The batch sampler for the present size, which this replaces.
+        length: The batches of one rank of the first size. Until it is set, this gives rank 0's.
+    """
+
+    def __init__(self, present: Any, plan: Plan, size: int, rank: int) -> None:
+        self.present = present
+        self.sampler = present.sampler
+        self.batch_size = plan.local_batch or present.batch_size
+        self.drop_last = present.drop_last
+        self.length: int | None = None
+        self._plan = plan
+        self._size = size
+        self._rank = rank
+        self._listed_epoch: int | None = None
+
+    def _create_share(self, rank: int) -> BatchSampler:
+        own = self.sampler
+        share: Any = DistributedSampler(
+            own.dataset, self._plan.size, rank, own.shuffle, own.seed, own.drop_last
+        )
+        share.set_epoch(own.epoch)
+        return BatchSampler(share, self.batch_size, self.drop_last)
+
+    def _list_first_batches(self, ranks: int) -> Iterator[tuple[Batch, ...]]:
+        """Yield the first batch of each rank, then the second, and so on."""
+        rounds = zip(*map(self._create_share, range(ranks)), strict=True)
+        if type(self.sampler) is DistributedSampler:
+            yield from rounds
+            return
+        # Lightning's wrapper divides the places in the order of the script's sampler.
+        order = self.sampler.dataset
+        if self._listed_epoch != self.sampler.epoch:
+            self._listed_epoch = self.sampler.epoch
+            order.reset()
+        for batches in rounds:
+            yield tuple([order[place] for place in batch] for batch in batches)
+
+    def __len__(self) -> int:
+        if self.length is None:
+            return len(self._create_share(0))
+        return math.ceil(self.length * self._plan.size / self._size)
+
+    def __iter__(self) -> Iterator[Batch]:
+        if self.length is None:
+            yield from (batches[0] for batches in self._list_first_batches(1))
+            return
+        rounds = itertools.islice(self._list_first_batches(self._plan.size), self.length)
+        for step in itertools.batched(rounds, self._plan.accumulation):
+            last_first = [batch for batches in reversed(step) for batch in batches]
+            count = len(last_first) + -len(last_first) % self._size
+            padded = list(itertools.islice(itertools.cycle(last_first), count))
+            yield from reversed(padded[self._rank :: self._size])
+
+    def is_padding(self, index: int) -> bool:
+        """Return whether this rank's batch of that index only pads the last step."""
+        assert self.length is not None
+        batches = self.length % self._plan.accumulation * self._plan.size
+        from_last = (len(self) - 1 - index) * self._size + self._rank
+        return batches <= from_last < batches + -batches % self._size
+
+
+class FirstSizeSteps:
+    """Changes the trainer until ``stack`` closes. Create it before the set-up."""
+
+    def __init__(self, trainer: Any, plan: Plan, size: int, rank: int, stack: ExitStack) -> None:
+        self._trainer = trainer
+        self._plan = plan
+        self._size = size
+        self._rank = rank
+        self._stack = stack
+        self._batches: FirstSizeBatches | None = None
+        stack.enter_context(patching(trainer, accumulate_grad_batches=plan.accumulation))
+        wrap(stack, trainer.strategy, "process_dataloader", self._replace_batches)
+
+    def _replace_batches(self, process: Callable[[Any], Any], loader: Any) -> Any:
+        if self._trainer.training and find_distributed_sampler(loader) is not None:
+            present = getattr(loader.batch_sampler, "present", loader.batch_sampler)
+            self._batches = FirstSizeBatches(present, self._plan, self._size, self._rank)
+            set_batch_sampler(loader, self._batches)
+        return process(loader)
+
+    def begin_loop(self) -> None:
+        trainer, stack = self._trainer, self._stack
+        trainer.accumulate_grad_batches = self._plan.batches // self._size
+        wrap(stack, trainer.fit_loop, "setup_data", self._share_batches)
+        wrap(stack, trainer.fit_loop.epoch_loop, "_should_check_val_fx", self._is_validation_due)
+        wrap(stack, trainer.strategy, "backward", self._backward)
+        wrap(stack, trainer._checkpoint_connector, "dump_checkpoint", self._dump_checkpoint)
+
+    def _share_batches(self, setup_data: Callable[[], None]) -> None:
+        setup_data()
+        loop, device = self._trainer.fit_loop, self._trainer.strategy.root_device
+        if self._batches is not None and self._batches.length is None:
+            self._batches.length = loop.max_batches
+            loop.max_batches = len(self._batches)
+            loop._combined_loader.limits = None
+            generators = read_global_generators(device)
+            iter(loop._data_fetcher)
+            write_global_generators(generators, device)
+
+    def _backward(self, backward: Callable[..., Any], loss: Any, *args: Any, **kwargs: Any) -> Any:
+        batches, index = self._batches, self._trainer.fit_loop.batch_idx
+        is_padding = batches is not None and batches.is_padding(index)
+        return backward(0 * loss if is_padding else loss, *args, **kwargs)
+
+    # The first size's counters
+
+    def _list_first_counts(self) -> range:
+        """Return how many batches of the epoch a rank of the first size has, at each batch of this step."""
+        assert self._batches is not None and self._batches.length is not None
+        trainer, accumulation = self._trainer, self._plan.accumulation
+        steps = math.ceil((trainer.fit_loop.batch_idx + 1) / trainer.accumulate_grad_batches)
+        last = min(steps * accumulation, self._batches.length)
+        return range(max(0, (steps - 1) * accumulation + 1), last + 1)
+
+    @contextmanager
+    def _counting(self, count: int) -> Iterator[None]:
+        assert self._batches is not None and self._batches.length is not None
+        loop = self._trainer.fit_loop
+        progress = loop.epoch_loop.batch_progress
+        epochs = (progress.total.ready - progress.current.ready) // loop.max_batches
+        total = epochs * self._batches.length + count
+        with (
+            patching(progress.current, **shift_counters(progress.current, count)),
+            patching(progress.total, **shift_counters(progress.total, total)),
+        ):
+            yield
+
+    def _is_validation_due(self, is_due: Callable[..., bool], *args: Any) -> bool:
+        """One that the first size has within a step follows that step."""
+        if self._trainer.fit_loop._should_accumulate():
+            return False
+        for count in self._list_first_counts():
+            with self._counting(count):
+                if is_due(*args):
+                    return True
+        return False
+
+    def _dump_checkpoint(self, dump: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with self._counting(self._list_first_counts()[-1]):
+            return dump(*args, **kwargs)
+
+
+def shift_counters(tracker: Any, ready: int) -> dict[str, int]:
+    """Return the counters of one of Lightning's trackers, if it had begun ``ready`` batches."""
+    return {name: count + ready - tracker.ready for name, count in vars(tracker).items()}

@@ -1,0 +1,483 @@
+"""One call of ``Trainer.fit``, with shoal's places around its batches.
+
+A restarted training begins as the first did, with the script's weights, so that its start hooks and its sanity
+check make the same objects. It then enters the interrupted epoch without its hooks, and gets the marks.
+
+Lightning's loop only looks at its counters, so it can go on before or after any batch. For a point just after
+an update, it repeats the step's last batch without the pass and the update, and runs what follows by itself.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from shoal._support import file_events, private_names
+from shoal._support.warning_log import ignoring_warnings
+from shoal._support.worker_env import worker_env
+from shoal.errors import UsageError
+from shoal.integrations.shared.attributes import patching
+from shoal.trainers import pickles
+from shoal.trainers.attributes import Attributes
+from shoal.trainers.generators import read_global_generators
+from shoal.trainers.lightning import plan as plans
+from shoal.trainers.lightning import state as states
+from shoal.trainers.lightning.data import TrainingData
+from shoal.trainers.lightning.files import TrainerFiles
+from shoal.trainers.lightning.means import LoggedResults, explain_rank_scores, keeping_totals
+from shoal.trainers.lightning.resizing import FirstSizeSteps, shift_counters
+from shoal.trainers.logs import locate_records
+from shoal.trainers.marks import Mark
+from shoal.trainers.objects import MODEL, ScriptObjects
+from shoal.trainers.recovery import FRAMEWORK, Place, Point, Saved, ScriptRun
+from shoal.trainers.tensors import list_gradients, write_gradients
+from shoal.trainers.training import RestartedTraining, open_training, wrap
+
+# All ranks get what `training_step` has returned, in case its hooks have to run again.
+_MAX_OUTPUT_BYTES = 1 << 20
+_SIZE_SETTINGS = ("accumulate_grad_batches", "val_check_batch")
+_OWN_DIRECTORIES = "(Experiment logs|Checkpoint) directory .* exists and is not empty"
+_OTHER_ACCUMULATION = "A callback changes the accumulation."
+_OTHER_SCHEDULE = "The script computes its schedule from the world size."
+
+
+@contextmanager
+def restarting(trainer: Any, package: Any) -> Iterator[None]:
+    """Enclose ``fit``. If the ranks change, the process exits instead of returning."""
+    for names in private_names.RESTARTED_LIGHTNING[package.__name__]:
+        names.check()
+    strategies = package.strategies
+    is_plain = isinstance(
+        trainer.strategy, strategies.DDPStrategy | strategies.SingleDeviceStrategy
+    )
+    if not is_plain or isinstance(trainer.strategy, strategies.DeepSpeedStrategy):
+        raise UsageError(
+            f"shoal does not support {type(trainer.strategy).__name__} under --adapt. Use DDP with "
+            "--replica-size, or omit --adapt and say with --resume-args how the script resumes."
+        )
+
+    # Inside Lightning's own handler of errors, which would save and tear down for a lost rank too.
+    def run_with_restarts(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        trainer.strategy.setup_environment()
+        with ExitStack() as stack:
+            training = Training(
+                trainer, package, *open_training(stack, trainer.strategy.root_device), stack
+            )
+            with training.surviving():
+                return run(*args, **kwargs)
+
+    with ExitStack() as outer:
+        wrap(outer, trainer, "_run", run_with_restarts)
+        yield
+
+
+class Training(RestartedTraining[plans.Plan]):
+    def __init__(
+        self, trainer: Any, package: Any, run: ScriptRun, saved: Saved | None, stack: ExitStack
+    ) -> None:
+        self._trainer = trainer
+        self._package = package
+        self._loop = trainer.fit_loop.epoch_loop
+        self._device = trainer.strategy.root_device
+        self._earlier_steps: int = trainer.global_step  # of this trainer's earlier `fit` calls
+        size = run.peers.size
+        stored = saved and saved.point.common["plan"]
+        plan = plans.make_plan(trainer, worker_env.first_size or size, size, stored)
+        super().__init__(run, saved, stack, plan, self._write_optimizers, is_sharded=False)
+
+        self._is_between_steps = True
+        self._is_repeating = False
+        self._updates = 0  # Those of this batch. Manual optimization and L-BFGS can have several.
+        self._outputs: Any = None
+        self._marks: list[Mark] = []
+        self._until_batch = stack.enter_context(ExitStack())
+        self._files: TrainerFiles
+        self._data: TrainingData | None = None
+        self._objects: ScriptObjects
+        self._results: LoggedResults
+        self._first_steps: FirstSizeSteps | None = None
+        if size != plan.size:
+            self._first_steps = FirstSizeSteps(trainer, plan, size, run.peers.rank, stack)
+        # Lightning's own handler of SIGTERM makes a collective, and then raises.
+        stack.enter_context(
+            patching(trainer._signal_connector, register_signal_handlers=lambda: None)
+        )
+        self._wrap(trainer._data_connector, "prepare_data", self._choose_files)
+        self._wrap(trainer._checkpoint_connector, "resume_start", self._load_own_checkpoint)
+        self._wrap(trainer, "_run_stage", self._run_loop)
+
+    def _count_own_steps(self) -> int:
+        return self._trainer.global_step - self._earlier_steps
+
+    def _write_optimizers(self, directory: Path) -> None:
+        states.write_optimizers(self._trainer, self._objects, directory)
+
+    # Before the loop
+
+    def _choose_files(self, prepare_data: Callable[[], None]) -> None:
+        """The module has added its callbacks by now."""
+        saved = self._saved
+        file_states = saved and [mark["files"] for mark in saved.point.marks]
+        is_past = saved is not None and saved.is_past
+        self._files = TrainerFiles(
+            self._trainer, self._package, self._peers, file_states, is_past=is_past
+        )
+        self._stack.callback(self._files.close)
+        if self._files.is_repeated:
+            self._stack.enter_context(ignoring_warnings(_OWN_DIRECTORIES))
+        prepare_data()
+
+    def _load_own_checkpoint(
+        self, load: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """The script's ``ckpt_path`` counts only at the first start. Training may overwrite its file."""
+        connector, plan = self._trainer._checkpoint_connector, self._plan
+        vars(connector)["resume_start"] = load  # A tuner goes on to load its own.
+        kept = locate_records(worker_env.require_run_dir()) / f"start-{self._run.trainings}.ckpt"
+        if self._saved is None:
+            plan.checkpoint = path and str(path)
+            with file_events.unobserved(), suppress(OSError):
+                if path:
+                    kept.parent.mkdir(parents=True, exist_ok=True)
+                    os.link(os.path.realpath(path), kept)
+        is_kept = plan.checkpoint and self._saved is not None and kept.exists()
+        load(kept if is_kept else plan.checkpoint, *args, **kwargs)
+        connector._ckpt_path = plan.checkpoint
+
+    def _run_loop(self, run_stage: Callable[[], Any]) -> Any:
+        """A tuner runs the loop before this, as a part of the set-up."""
+        trainer, fit_loop = self._trainer, self._trainer.fit_loop
+        if states.has_sharded_optimizer(trainer):
+            self._is_sharded = self._recovery.is_sharded = True
+        if self._first_steps is not None:
+            self._first_steps.begin_loop()
+        self._files.watch_saves(self._stack)
+        self._wrap(fit_loop, "setup_data", self._set_up_data)
+        self._wrap(fit_loop, "on_run_start", self._begin_training)
+        self._wrap(fit_loop, "on_advance_start", self._begin_epoch)
+        self._wrap(self._loop, "run", self._run_epoch)
+        self._wrap(self._loop, "advance", self._advance)
+        self._wrap(self._loop.automatic_optimization, "_training_step", self._keep_outputs)
+        self._wrap(trainer.precision_plugin, "convert_input", self._note_batch)
+        self._wrap(trainer.strategy, "training_step", self._run_watched)
+        self._wrap(trainer.strategy, "backward", self._backward)
+        self._wrap(trainer.precision_plugin, "_after_closure", self._await_update)
+        self._wrap(trainer.strategy, "optimizer_step", self._update)
+        self._wrap(fit_loop, "on_run_end", self._finish)
+        return run_stage()
+
+    def _set_up_data(self, setup_data: Callable[[], None]) -> None:
+        return setup_data() if self._data is None else self._data.set_up(setup_data)
+
+    def _begin_training(self, start: Callable[[], None]) -> None:
+        start()
+        trainer, saved = self._trainer, self._saved
+        self._check_size()
+        self._objects = states.find_objects(trainer, self._package)
+        self._attributes = Attributes(self._objects, states.list_optimized(trainer))
+        self._recovery.attributes = self._attributes
+        self._results = LoggedResults(trainer, self._package, self._objects)
+        self._data = TrainingData(trainer, states.list_tool_packages(trainer))
+        if saved is None or saved.point.place is Place.BEGIN:
+            self._files.begin()
+            self._reach(Place.BEGIN, self._recovery.exchange({"files": self._files.state()}))
+            self._recovery.save(is_on_all_disks=True)
+        elif (
+            saved.point.place is Place.FINISH
+        ):  # The loop ends, unless the user has asked for more.
+            self._load(saved.point)
+            self._data.reload(self._find_mark(saved.point))
+            self._files.begin()
+            self._arrive(saved.point)
+        else:
+            self._pending = saved.point
+            return
+        self._report_steps()
+
+    def _report_steps(self) -> None:
+        total = self._trainer.estimated_stepping_batches
+        self._report_start(total - self._earlier_steps if 0 < total < math.inf else 0)
+
+    def _check_size(self) -> None:
+        trainer, plan = self._trainer, self._plan
+        reason = plans.explain_fixed_size(trainer) or explain_rank_scores(trainer)
+        if self._is_sharded:
+            reason = "The optimizer divides its state among the ranks."
+        schedule = plans.sample_schedule(trainer)
+        if plan.schedule is None:
+            plan.schedule = schedule
+            batches = getattr(trainer.fit_loop._combined_loader.flattened[0], "batch_sampler", None)
+            plan.local_batch = getattr(batches, "batch_size", None) or 0
+        elif plan.schedule != schedule:
+            self._refuse_size(_OTHER_SCHEDULE)
+        self._accept_size(plan.batches, plan.local_batch, reason)
+
+    # The loop
+
+    def _begin_epoch(self, begin: Callable[[], None]) -> None:
+        if self._pending is not None:
+            return self._enter_epoch_again(self._pending, begin)
+        begin()
+
+    def _run_epoch(self, run: Callable[..., None], *args: Any) -> None:
+        assert self._data is not None
+        if self._pending is not None:
+            self._data.resume_epoch(self._find_mark(self._pending))
+        self._data.begin_epoch()
+        run(*args)
+
+    def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
+        """Run one batch. No hook comes before Lightning reads it, or after its row in the logs."""
+        assert self._data is not None
+        self._recovery.interrupts.check()
+        point = self._pending
+        if point is not None:
+            self._go_to_batch(point)
+            if point.place is Place.END:
+                return
+        if self._is_between_steps and not self._is_repeating:
+            self._begin_step()
+        self._updates, steps = 0, self._trainer.global_step
+        self._data.begin_batch()
+        advance(fetcher)
+        if self._trainer.global_step != steps:
+            self._is_between_steps = True
+            self._is_first_step &= point is not None and point.place is Place.UPDATE
+            if not self._is_sharded:
+                self._reach(Place.END, self._exchange())
+
+    def _begin_step(self) -> None:
+        trainer, plan = self._trainer, self._plan
+        if trainer.accumulate_grad_batches * self._peers.size != plan.batches:
+            if self._first_steps is not None:
+                self._recovery.save(is_on_all_disks=True)
+                self._refuse_size(_OTHER_ACCUMULATION)
+            self._keep_size(_OTHER_ACCUMULATION)
+        if reason := not plan.size_reason and explain_rank_scores(trainer):
+            self._keep_size(reason)
+        self._is_between_steps = False
+        self._reach(Place.START, self._exchange())
+        if self._recovery.start_step():
+            self._files.note_checkpoint()
+
+    def _note_batch(self, convert: Callable[[Any], Any], batch: Any) -> Any:
+        if self._trainer.training and self._data is not None:
+            self._data.note_batch(batch)
+        return convert(batch)
+
+    def _keep_outputs(self, run: Callable[..., Any], *args: Any) -> Any:
+        if not self._is_repeating:
+            self._outputs = run(*args)
+        return self._outputs
+
+    def _backward(
+        self, backward: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any
+    ) -> Any:
+        self._note_loss(loss)
+        return backward(loss, *args, **kwargs)
+
+    def _await_update(self, run_hooks_and_clip: Callable[..., None], *args: Any) -> None:
+        run_hooks_and_clip(*args)
+        self._updates += 1
+        if self._updates == 1:
+            losses = [
+                float(loss.sum()) for loss in self._recovery.losses
+            ]  # This waits for the sums.
+            self._marks = self._exchange({"losses": losses, "outputs": self._dump_outputs()})
+            self._begin_update(self._marks)
+
+    def _dump_outputs(self) -> bytes:
+        """Return nothing if the step could not go on from them."""
+        outputs, self._outputs = self._outputs, None
+        if outputs is not None:
+            values = outputs.loss, outputs.extra
+            tensors = (leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor))
+            if sum(tensor.nbytes for tensor in tensors) <= _MAX_OUTPUT_BYTES:
+                with suppress(pickles.Unstorable):
+                    return pickles.dump(values, "", self._objects, ()).data
+        return b""
+
+    def _update(
+        self, step: Callable[..., Any], optimizer: Any, closure: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._is_repeating:
+            return self._end_repeated_batch(closure)
+        result = step(optimizer, closure, *args, **kwargs)
+        marks = self._marks
+        can_go_on = self._updates == 1 and all(mark["update"]["outputs"] for mark in marks)
+        if can_go_on and not self._is_sharded:
+            # The marks lack the draws of an optimizer that rounds at random.
+            generators = read_global_generators(self._device)
+            if generators.items() <= marks[self._peers.rank]["present"].items():
+                self._reach(Place.UPDATE, marks)
+        self._until_update.close()
+        return result
+
+    def _finish(self, end: Callable[[], None]) -> None:
+        """What follows may replace the weights, and the script's ending has no marks."""
+        self._reach(Place.FINISH, self._exchange())
+        if self._recovery.save(is_on_all_disks=True):
+            self._files.note_checkpoint()
+        end()
+        self._files.finish(self._plan.started_ns)
+
+    # Marks
+
+    def _exchange(self, update: dict[str, Any] | None = None) -> list[Mark]:
+        assert self._data is not None
+        # DDP sends rank 0's buffers in a forward pass, unless the last one was without gradients.
+        sends_buffers = getattr(self._trainer.strategy.model, "require_forward_param_sync", None)
+        return self._recovery.exchange(
+            {
+                "attributes": self._attributes.scan(),
+                "results": self._results.read(),
+                "ddp": {"sends_buffers": sends_buffers},
+                "files": self._files.state(),
+                "update": update or {},
+                **self._data.mark(),
+            }
+        )
+
+    def _reach(self, place: Place, marks: list[Mark]) -> None:
+        trainer = self._trainer
+        common = {
+            "plan": dict(vars(self._plan)),
+            "settings": states.read_settings(trainer, self._package, self._objects),
+            "epoch_steps": math.ceil((self._loop.batch_idx + 1) / trainer.accumulate_grad_batches),
+        }
+        point = Point(place, self._count_steps() + (place is Place.UPDATE), marks, common)
+        module, gradients = trainer.lightning_module, None
+        if place is Place.UPDATE:
+            gradients = list_gradients(module)
+        elif not module.automatic_optimization:  # It may add to them. Most often it drops them.
+            gradients = weakref.WeakValueDictionary(list_gradients(module))
+        self._recovery.reach(point, gradients)
+
+    # After a restart
+
+    def _load(self, point: Point) -> dict[str, str]:
+        """Restore the point, with the optimizers. Return the objects that are left as they are."""
+        assert self._saved is not None
+        self._prepare_checks(point)
+        left = self._restore(point, has_settings=False)
+        self._say_left(left)
+        counts = point.common["settings"]["groups"]
+        states.load_optimizers(self._trainer, self._objects, self._saved.tree / FRAMEWORK, counts)
+        return left
+
+    def _enter_epoch_again(self, point: Point, begin: Callable[[], None]) -> None:
+        """Run the epoch's hooks only for progress bars, and for the objects that have not got their state."""
+        assert self._data is not None
+        trainer, module = self._trainer, self._trainer.lightning_module
+        left = self._load(point)
+        self._data.reload(self._find_mark(point))
+        named = states.name_callbacks(trainer, self._package)
+        restored = [callback for name, callback in named.items() if name not in left]
+        with ExitStack() as muted:
+            others = [each for each in trainer.callbacks if not any(each is r for r in restored)]
+            muted.enter_context(patching(trainer, callbacks=others))
+            if MODEL not in left:
+                muted.enter_context(patching(module, on_train_epoch_start=lambda: None))
+            begin()
+        self._files.begin()
+        # The point may have its last step, whose validation and hooks are still to come.
+        self._until_batch.enter_context(patching(trainer, should_stop=False))
+        self._until_batch.enter_context(patching(self._loop, max_steps=-1))
+
+    def _go_to_batch(self, point: Point) -> None:
+        assert self._data is not None
+        self._until_batch.close()
+        data, mark = self._data, self._find_mark(point)
+        is_resized = len(point.marks) != self._peers.size
+        count = self._count_batches(point) if is_resized else mark["position"]["count"]
+        if point.place is Place.UPDATE:
+            self._restore(point)
+        if count:
+            data.go_before_latest(mark, count, is_resized=is_resized)
+        if point.place is Place.UPDATE:
+            return self._begin_repeated_batch(point)
+        if count:
+            data.read_latest()
+        self._arrive(point)
+
+    def _count_batches(self, point: Point) -> int:
+        """Return those that a present rank has had in the point's epoch."""
+        batches = point.common["epoch_steps"] * self._trainer.accumulate_grad_batches
+        return min(batches, self._trainer.fit_loop.max_batches)
+
+    def _begin_repeated_batch(self, point: Point) -> None:
+        trainer, automatic = self._trainer, self._loop.automatic_optimization
+        self._is_repeating = True
+        loss, extra = pickles.load(self._find_mark(point)["update"]["outputs"], self._objects, {})
+        self._outputs = automatic.output_result_cls(loss, extra)
+        progress = self._loop.batch_progress
+        for tracker in (progress.total, progress.current):
+            tracker.ready = tracker.started = tracker.completed
+        enter = self._until_batch.enter_context
+        enter(patching(trainer, callbacks=[]))
+        enter(patching(trainer.lightning_module, on_train_batch_start=lambda *_: None))
+        enter(patching(automatic, _skip_backward=True))
+
+    def _end_repeated_batch(self, closure: Callable[[], Any]) -> Any:
+        assert self._pending is not None
+        loss = closure()
+        self._until_batch.close()
+        for optimizer in self._trainer.optimizers:
+            optimizer._opt_called = True  # or the scheduler warns that it steps first
+        self._arrive(self._pending)
+        self._is_repeating, self._outputs = False, None
+        return loss
+
+    def _arrive(self, point: Point) -> None:
+        """Restore the point once more at its own place, since the loop has begun an epoch."""
+        assert self._data is not None
+        mark = self._find_mark(point)
+        if point.place is not Place.FINISH and len(point.marks) == self._peers.size:
+            ranks = enumerate(self._peers.gather(self._data.has_other_batch(mark)))
+            self._report(
+                [f"rank {rank} has had another batch before it" for rank, has in ranks if has]
+            )
+        with keeping_totals(self._objects, self._attributes, point.marks, self._peers):
+            self._restore(point)
+        self._data.arrive(mark)
+        self._pending = None
+        self._report_steps()
+
+    def _restore(self, point: Point, *, has_settings: bool = True) -> dict[str, str]:
+        assert self._saved is not None
+        trainer, peers, mark = self._trainer, self._peers, self._find_mark(point)
+        with file_events.unobserved():
+            tensors = self._saved.load_tensors()
+        if len(point.marks) == peers.size:
+            left = self._attributes.restore(mark["attributes"], tensors)
+        else:
+            left = self._restore_at_other_size(point, tensors)
+        self._files.localize_savers(min(peers.rank, len(point.marks) - 1))
+        self._results.write([each["results"] for each in point.marks], peers.rank, peers.size)
+        if has_settings:
+            states.write_settings(trainer, self._package, self._objects, point.common["settings"])
+        write_gradients(trainer.lightning_module, tensors)
+        if (sends_buffers := mark["ddp"]["sends_buffers"]) is not None:
+            trainer.strategy.model.require_forward_param_sync = sends_buffers
+        return left
+
+    def _restore_at_other_size(self, point: Point, tensors: dict[str, Tensor]) -> dict[str, str]:
+        trainer, fit_loop = self._trainer, self._trainer.fit_loop
+        own = {name: getattr(trainer, name) for name in _SIZE_SETTINGS}
+        with patching(trainer, **own), patching(fit_loop, max_batches=fit_loop.max_batches):
+            left = self._attributes.restore(self._find_mark(point)["attributes"], tensors)
+        progress, count = self._loop.batch_progress, self._count_batches(point)
+        epochs = trainer.current_epoch - (point.place is Place.FINISH)
+        vars(progress.current).update(shift_counters(progress.current, count))
+        vars(progress.total).update(
+            shift_counters(progress.total, epochs * fit_loop.max_batches + count)
+        )
+        return left
