@@ -37,15 +37,21 @@ class Job(ScriptJob):
     framework = "lightning"
     script = str(Path(__file__).with_name("lightning_script.py"))
 
-    def assert_is_undisturbed_but_for_rounding(self):
-        """The script's notes are of each rank's batches, and an epoch's means include the padding."""
-        faults = [
-            str(each)
-            for each in self.compare().differences
-            if each.source.startswith("out/only") and "val_loop" not in str(each.keys)
-            if not is_rounding(each)
+    def resize(self, sizes):
+        self.launch(*(f"resize={size} 0 on_train_batch_end {step}" for step, size in sizes.items()))
+        attempts = [
+            (each["resumed_step"] or 0, each["workers"]) for each in list_restarts(self.directory)
         ]
-        assert faults == []
+        assert attempts == [(0, 2), *sizes.items()]
+
+    def list_faults(self, prefix):
+        """A checkpoint counts the present ranks' validation batches."""
+        differences = (
+            each for each in self.compare().differences if each.source.startswith(prefix)
+        )
+        return [
+            str(each) for each in differences if not (is_rounding(each) or "val_loop" in str(each))
+        ]
 
 
 @pytest.mark.parametrize("rank", [0, 1])
@@ -90,13 +96,17 @@ def test_manual_optimization_keeps_its_size_and_the_gradients_that_it_carries(ru
 @pytest.mark.ci_cases("steady")
 def test_each_step_has_the_same_samples_and_rate_at_other_sizes(run, tmp_path, options):
     job = Job(run, tmp_path, options)
-    plan = [
-        f"resize={size} 0 on_train_batch_end {step}" for size, step in ((1, 2), (4, 9), (2, 11))
-    ]
-    job.launch(*plan, "kill 0 on_train_batch_end 11")
-    assert [attempt["workers"] for attempt in list_restarts(job.directory)][:3] == [2, 1, 4]
+    job.resize({2: 1, 5: 4, 7: 2})
     job.assert_has_same_steps()
-    job.assert_is_undisturbed_but_for_rounding()
+    assert job.list_faults("out/only") == []
+
+
+@pytest.mark.release_check
+def test_an_epochs_last_step_is_padded_without_weight(run, tmp_path):
+    job = Job(run, tmp_path, "steady")
+    job.resize({3: 4, 9: 2})
+    job.assert_has_same_steps()
+    assert job.list_faults("out/only-0.pt") == []
 
 
 @pytest.mark.release_check

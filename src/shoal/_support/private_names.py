@@ -285,7 +285,7 @@ _RESTARTED_LIGHTNING = PrivateNames(
         "loops.progress:": "_BaseProgress",
         "loops.training_epoch_loop:_TrainingEpochLoop": "_results _should_check_val_fx _warning_cache",
         "plugins:Precision": "_after_closure",
-        "strategies:Strategy": "_optimizers",
+        "strategies:Strategy": "_configure_launcher _optimizers",
         "trainer:Trainer": "_accelerator_connector _checkpoint_connector _data_connector "
         "_logger_connector _run _run_stage _signal_connector",
         "trainer.connectors.callback_connector:_CallbackConnector": "_default_root_dir",

@@ -38,13 +38,14 @@ DEFAULT_STEPS = 30
 DISTURBED = "kills and a resume"
 _FEWEST_STEPS = 4
 _LOST_AT_RESTART = (
-    "A restart repeats the code before train(), and loses what shoal cannot see or store, such as a "
+    "A restart repeats the code before training, and loses what shoal cannot see or store, such as a "
     "closure, an iterator or another module's variable. Keep such a value in a plain attribute of a "
     "callback. A log of what each process did may differ without harm."
 )
 _NOT_REPEATABLE = (
     "Two undisturbed runs of the script leave other weights or losses, so a restart cannot be "
-    "compared with them. Call transformers.set_seed before the script creates its model and data."
+    "compared with them. Call transformers.set_seed or lightning.seed_everything before "
+    " the script creates its model and data."
 )
 
 
@@ -115,8 +116,8 @@ class TrainerCheck:
             return
         if not reference.of_kind("setup"):
             raise UsageError(
-                "The script ended without training a transformers Trainer. If it trains in a "
-                "subprocess, give shoal check the program that it starts."
+                f"The script ended without training a {self._config.overrides.adapt} Trainer. If it "
+                "trains in a subprocess, give shoal check the program that it starts."
             )
         self._describe_coverage(reference)
         if self.report.steps < _FEWEST_STEPS:

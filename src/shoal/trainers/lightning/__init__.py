@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+from contextlib import ExitStack
 from typing import Any
 
 from shoal._support.import_watch import after_import
@@ -28,28 +29,39 @@ _TRAINER = Patch(
 def install() -> None:
     """Wrap ``Trainer`` once the script has imported it."""
     for name in LIGHTNING_PACKAGES:
-        after_import(name, _wrap_trainer)
+        after_import(name, functools.partial(_wrap_trainer, restarts=True))
 
 
-def _wrap_trainer(package: Any) -> None:
+def install_devices() -> None:
+    """Only let the workers decide the devices, so that torchrun can run the same script."""
+    for name in LIGHTNING_PACKAGES:
+        after_import(name, functools.partial(_wrap_trainer, restarts=False))
+
+
+def _wrap_trainer(package: Any, *, restarts: bool) -> None:
     create, fit = package.Trainer.__init__, package.Trainer.fit
+
+    def is_elastic() -> bool:
+        """A script that has called shoal itself makes the run elastic."""
+        return restarts and not worker_env.restarts_trainer
 
     @functools.wraps(create)  # LightningCLI reads the signature and the docstring.
     def create_on_workers(trainer: Any, *args: Any, **options: Any) -> None:
-        # A script that has called shoal itself makes the run elastic.
-        if not worker_env.restarts_trainer:
+        if is_elastic():
             return create(trainer, *args, **options)
         create(trainer, *args, **devices.choose_options(options))
         devices.note_creation(trainer, options)
 
     @functools.wraps(fit)
-    def fit_with_restarts(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not worker_env.restarts_trainer:
-            return fit(trainer, *args, **kwargs)
-        # By name, because the launcher imports this module, and that one imports torch.
-        training = importlib.import_module(f"{__name__}.training")
-        with devices.training_on_workers(trainer), training.restarting(trainer, package):
+    def fit_on_workers(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        with ExitStack() as stack:
+            if not is_elastic():
+                stack.enter_context(devices.training_on_workers(trainer))
+            if restarts and not is_elastic():
+                # By name, because the launcher imports this module, and that one imports torch.
+                training = importlib.import_module(f"{__name__}.training")
+                stack.enter_context(training.restarting(trainer, package))
             return fit(trainer, *args, **kwargs)
 
     _TRAINER.set(package.Trainer, "__init__", create_on_workers)
-    _TRAINER.set(package.Trainer, "fit", fit_with_restarts)
+    _TRAINER.set(package.Trainer, "fit", fit_on_workers)

@@ -48,6 +48,7 @@ def _list_workers(strategy: Any) -> None:
         strategy.parallel_devices = list(
             itertools.islice(itertools.cycle(devices), _count_workers())
         )
+        strategy._configure_launcher()  # It has copied both numbers.
 
 
 @contextmanager
