@@ -1,4 +1,4 @@
-"""``lightning_script.py OPTION...`` is an unedited Lightning script, whose files depend on all that it keeps."""
+"""``lightning_script.py OPTION...`` is an unedited script, whose files depend on all that it keeps."""
 
 import json
 import os
@@ -56,7 +56,7 @@ class Model(pl.LightningModule):
             WeightedRandomSampler(torch.arange(1.0, 28), 27) if "weighted" in options else None
         )
         processes = {"num_workers": 1, "multiprocessing_context": "fork"}
-        more = processes if "processes" in options else {}
+        more = processes if "workers" in options else {}
         return DataLoader(rows, 2, shuffle=sampler is None, sampler=sampler, **more)
 
     def training_step(self, batch):

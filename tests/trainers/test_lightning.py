@@ -66,7 +66,7 @@ def test_a_kill_in_each_hook_loses_no_finished_step_and_changes_no_file(run, tmp
 @pytest.mark.parametrize(
     "options",
     [
-        *("noise often bar", "noise processes", "processes", "stream", "weighted", "reload"),
+        *("noise often bar", "noise workers", "workers", "stream", "weighted", "reload"),
         *("swa", "average", "prune", "unfreeze", "twice"),
     ],
 )
@@ -123,10 +123,10 @@ def test_a_run_that_another_size_would_change_keeps_its_own(run, tmp_path, optio
 
 @pytest.mark.release_check
 def test_a_trainer_for_one_device_trains_on_all_workers(run, tmp_path):
-    Job(run, tmp_path, "steady")
-    job = Job(run, tmp_path / "ddp", "steady single", workers=0)
+    job = Job(run, tmp_path, "steady single", workers=0)
+    run("ddp", "--run-dir", "run", "--workers", "2", job.script, "steady")
     job.launch("kill 0 on_train_batch_end 6")
-    assert read_steps(job.directory) == read_steps(tmp_path / "ddp")
+    job.assert_has_same_steps()
 
 
 @pytest.mark.release_check
