@@ -106,7 +106,8 @@ class TrainingData:
         if fetcher.length is not None and not is_resized:  # Lightning's own resume counts more.
             fetcher.fetched = mark["position"]["fetched"] - 1
         self._count = skipped
-        self._reader.write(mark["fetch"])
+        if not is_resized:  # At another size this may be the first batch, which draws the order.
+            self._reader.write(mark["fetch"])
 
     def read_latest(self) -> None:
         self.begin_batch()
