@@ -2,8 +2,8 @@
 
 The group ``collective`` times a raw loop with an all-reduce in its loss against the same under DDP.
 The group ``validation`` times Lightning's validation on two workers against one.
-The groups ``attributes`` and ``attributes-3m`` time a Lightning script under ``--adapt`` whose list of losses
-grows in every step, against the same run in which no attribute travels.
+The groups ``adapted`` and ``adapted-3m`` time an unedited Lightning script under ``--adapt``. It logs its loss,
+and keeps a list that grows in every step.
 
 Both jobs stay alive and take turns: a worker waits on a socket before each block of steps.
 """
@@ -34,8 +34,8 @@ GROUPS = (
     "accelerate",
     "collective",
     "validation",
-    "attributes",
-    "attributes-3m",
+    "adapted",
+    "adapted-3m",
 )
 SIZE, WORKERS, BLOCK_STEPS, WARMUP_PAIRS = "351k", 2, 20, 2
 VALIDATION_BATCHES = 400
@@ -47,9 +47,6 @@ def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
 
 def compare(framework: str, pairs: int) -> dict[str, object]:
     peer = "alone" if framework == "validation" else "ddp"
-    if framework.startswith("attributes"):
-        peer = "untracked"
-        pairs *= 4  # The difference is a few percent.
     seconds: dict[str, list[float]] = {"shoal": [], peer: []}
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         jobs, servers, links = [], {}, {}
@@ -78,11 +75,12 @@ def compare(framework: str, pairs: int) -> dict[str, object]:
     ours, theirs = (values[WARMUP_PAIRS:] for values in seconds.values())
     if framework == "validation":
         return paired(f"validation_{SIZE}", "s", ours, theirs, peer="one worker").as_dict()
-    if peer == "untracked":
-        name = f"attributes_{find_size(framework)}"
-        return paired(name, "s per step", ours, theirs, peer="no attribute travels").as_dict()
     return paired(
-        f"{framework}_{SIZE}", "s per step", ours, theirs, peer=f"{framework} DDP"
+        f"{framework.partition('-')[0]}_{find_size(framework)}",
+        "s per step",
+        ours,
+        theirs,
+        peer=f"{framework} DDP",
     ).as_dict()
 
 
@@ -95,7 +93,7 @@ def start_job(framework: str, path: Path, steps: int) -> subprocess.Popen[bytes]
     if path.name != "ddp":
         workers = 1 if path.name == "alone" else WORKERS
         options = ["--no-report", "--hang-seconds", "300"]
-        if framework.startswith("attributes"):
+        if framework.startswith("adapted"):
             options += ["--adapt", "lightning"]
         return shoal_run(*options, *script, directory=path.with_suffix(".run"), workers=workers)
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={WORKERS}"]
@@ -151,17 +149,13 @@ def train_lightning(model, optimizer, dataset, path: Path) -> None:
     ).fit(module, DataLoader(dataset, LOCAL_BATCH, shuffle=True))
 
 
-def train_attributes(model, optimizer, dataset, path: Path) -> None:
+def train_adapted(model, optimizer, dataset, path: Path) -> None:
     import lightning
-
-    from shoal.integrations.shared.script_state.ranks import RankAttributes
-
-    if path.name == "untracked":
-        RankAttributes.attach = lambda *_: None
 
     class Module(lightning.LightningModule):
         def training_step(self, batch):
             loss = self.model(**batch)["loss"]
+            self.log("loss", loss, on_epoch=True, batch_size=LOCAL_BATCH)
             self.losses.append(loss.item())
             return loss
 
@@ -170,9 +164,9 @@ def train_attributes(model, optimizer, dataset, path: Path) -> None:
 
     module = Module()
     module.model = model
-    module.losses = [0.0] * 100_000  # as in a long run
+    module.losses = []
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
-    trainer = lightning.Trainer(accelerator="cpu", max_epochs=1, **quiet)
+    trainer = lightning.Trainer(accelerator="cpu", devices=WORKERS, max_epochs=1, **quiet)
     trainer.fit(module, DataLoader(dataset, LOCAL_BATCH, shuffle=True))
 
 
@@ -292,7 +286,7 @@ def run_worker(framework: str, path: Path, steps: int) -> None:
         "transformers": train_transformers,
         "accelerate": train_accelerate,
         "collective": train_collective,
-        "attributes": train_attributes,
+        "adapted": train_adapted,
     }[framework.partition("-")[0]]
     train(model, optimizer, StackDataset(x=x, labels=labels), path)
 

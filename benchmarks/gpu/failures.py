@@ -49,7 +49,7 @@ class Training:
 
     @property
     def restarts_ranks(self) -> bool:
-        return "--adapt=transformers" in self.options
+        return any(option.startswith("--adapt") for option in self.options)
 
 
 _LOOP = ("loop.py", "small")

@@ -6,12 +6,18 @@ from unittest.mock import patch
 
 
 def forget_attributes():
-    name = "shoal.integrations.shared.script_state.ranks.RankAttributes.attach"
-    patch(name, lambda self, script: None).start()
+    from shoal.trainers.attributes import Attributes
+
+    scan = Attributes.scan
+
+    def scan_without_tool(attributes):
+        return {key: value for key, value in scan(attributes).items() if "history" not in str(key)}
+
+    patch.object(Attributes, "scan", scan_without_tool).start()
 
 
 def keep_own_names():
-    patch("shoal.integrations.lightning.files._NAME_SETTINGS", ()).start()
+    patch("shoal.trainers.lightning.directories._NAME_SETTINGS", ()).start()
 
 
 def keep_own_directory():

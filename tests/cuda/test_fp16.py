@@ -49,8 +49,7 @@ def test_a_run_with_a_kill_skips_the_steps_that_torchrun_skips(tmp_path, framewo
     control.run_torchrun(2, "")
     assert read_scaler(control)["scale"] < 2**14
     assert read_scaler(job) == read_scaler(control)
-    tolerance = 0 if framework == "transformers" else 2e-3
-    torch.testing.assert_close(job.read_weights(), control.read_weights(), atol=tolerance, rtol=0)
+    torch.testing.assert_close(job.read_weights(), control.read_weights(), atol=0, rtol=0)
     assert list_warnings(job) == []
 
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 import pytest
 import torch
 
-from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.launcher.rundir import read_events
 from shoal.trainers.attributes import show_path
 from tests.cuda.commands import ON_CUDA
@@ -175,6 +174,7 @@ TRAININGS = {
         "lightning_fit",
         "--adapt lightning train.py",
         variant=use_model("make_fine_tuned_classifier()"),
+        lost_workers=2,
     ),
     # These are above the sizes of thresholds.py.
     "ddp-large": Training(
@@ -205,6 +205,7 @@ TRAININGS = {
         "lightning_fit",
         f"--adapt lightning {OFTEN} train.py",
         variant=(*use_model("make_large_classifier()"), *LIGHTNING_TALLY),
+        lost_workers=2,
     ),
 }
 CORE = ("fsdp2",)
@@ -295,14 +296,11 @@ def test_a_disturbed_run_ends_with_the_weights_of_torchrun(tmp_path, run_control
         assert list_warnings(job) == []
     if OFTEN in training.command:
         assert "checkpoint" in {event["kind"] for event in read_events(job.run_dir)}
-    if "--adapt transformers" in training.command:
+    if "--adapt" in training.command:
         (path,) = max(job.run_dir.glob("checkpoints/step-*")).glob("*tensors.pt")
         stored = list(map(show_path, torch.load(path, "cpu")))
         assert stored and "model.layers.0.second.weight" not in stored
         assert all(name.removeprefix("model.") in expected for name in stored)
-    elif "--adapt" in training.command:
-        state = Checkpointer(job.run_dir / "checkpoints", every_seconds=None).load_newest()
-        assert "layers.0.second.weight" in state["base_weights"]
 
 
 def compute_loss(weights):

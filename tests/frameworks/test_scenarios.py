@@ -125,13 +125,6 @@ def stop_by_signal(job):
     job.wait()
 
 
-def count_idle_workers(job, workers):
-    """An adapted Lightning run keeps the batches of each of its two ranks on one worker."""
-    return (
-        max(0, workers - 2) if (job.mode, job.framework.adapt) == (Mode.ADAPTED, "lightning") else 0
-    )
-
-
 def resize(job, old, new):
     if job.framework.is_plain_loop and job.mode is Mode.SHARDED:
         job.further_arguments = ["--batch", "4"]  # for four workers
@@ -146,7 +139,7 @@ def resize(job, old, new):
     (job.control / "slow").unlink()
     job.wait()
     if job.framework.can_resize:
-        assert len(job.list_pids(LAST_STEP)) == new - count_idle_workers(job, new)
+        assert len(job.list_pids(LAST_STEP)) == new
     else:
         assert f"The run returns to {old} workers" in job.output
 
@@ -198,12 +191,7 @@ def test_cell(tmp_path_factory, server, run_undisturbed, framework, mode, event)
         assert job.count_kept_steps() >= AFTER_SAVE
     elif (mode, event) != (Mode.SHARDED, Event.KILL):  # Its only replica has no checkpoint yet.
         assert job.count_kept_steps() >= MID_EPOCH
-    is_idle = event is Event.GROW and count_idle_workers(job, 3)
-    expected = ["1 of 3 workers are idle"] if is_idle else []
-    warnings = list_warnings(job)
-    assert len(warnings) == len(expected) and all(map(str.__contains__, warnings, expected)), (
-        warnings
-    )
+    assert list_warnings(job) == []
 
 
 def test_a_variable_replaces_an_option_of_accelerate_launch(tmp_path):

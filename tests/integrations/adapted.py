@@ -4,7 +4,7 @@
 real DDP instead of ``shoal run``. All runs are forked from one process, which has imported Lightning.
 
 The script's arguments are cases. Each is one ``fit()``, whose rank 0 writes ``CASE.json``. ``kill=STEP:RANK``
-and ``stop=STEP`` apply once, to the cases after them. After ``ported=``, the script uses ``ShoalStrategy``.
+applies once, to the cases after them. After ``ported=``, the script uses ``ShoalStrategy``.
 """
 
 import csv
@@ -35,7 +35,6 @@ from torch.utils.data import (
 L = importlib.import_module(os.environ.get("LIGHTNING_PACKAGE", "lightning.pytorch"))
 SAMPLES = torch.randn(2, 48, 3, generator=torch.Generator().manual_seed(0))
 FAULTS = {}
-CHECKPOINT = sys.argv[-1] if "--ckpt_path" in sys.argv else None
 
 
 def take(count):
@@ -98,11 +97,6 @@ class Model(L.LightningModule):
         if f"{step}:{rank}" in FAULTS.get("kill", ()) and not Path(f"killed{step}").exists():
             Path(f"killed{step}").touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        if str(step) in FAULTS.get("stop", ()) and rank == 0 and not Path("stopped").exists():
-            Path("stopped").touch()
-            os.kill(int(os.environ["LAUNCHER_PID"]), signal.SIGTERM)
-            while not self.trainer.strategy.fleet._session.world.wants_to_leave:
-                time.sleep(0.01)
 
     def compute_loss(self, batch):
         x, y = batch if isinstance(batch, list) else (batch["a"][0] + batch["b"][0], batch["a"][1])
@@ -151,12 +145,6 @@ class Manual(Model):
 
     def configure_optimizers(self):
         return [torch.optim.SGD(layer.parameters(), lr=0.05) for layer in self.layers]
-
-
-class ManualWithoutNorm(Manual):
-    def __init__(self, load=None):
-        super().__init__(load)
-        self.layers[1] = nn.LayerNorm(3)
 
 
 def load_weighted(_):
@@ -214,10 +202,8 @@ CASES = {
         "accumulate_grad_batches": 2,
     },
     "manual": {"module": Manual},
-    "manual_split": {"module": ManualWithoutNorm},
     "even": {"load": lambda _: DataLoader(take(32), 4, shuffle=True)},
     "even_sequential": {"load": lambda _: DataLoader(take(32), 4)},
-    "sync_batchnorm": {"sync_batchnorm": True, "accumulate_grad_batches": 2},
     "fsdp": {"strategy": "fsdp"},
 }
 
@@ -227,8 +213,6 @@ def choose_strategy(case):
         shoal = importlib.import_module("shoal")
         shoal.init_process_group()
         return importlib.import_module("shoal.integrations.lightning").ShoalStrategy()
-    if case == "hook":
-        return L.strategies.DDPStrategy(ddp_comm_hook=print)
     if case == "padded":
         return L.strategies.DDPStrategy(find_unused_parameters=True, process_group_backend="gloo")
     return "ddp"
@@ -255,7 +239,7 @@ def train(case):
     if os.environ.get("SHOAL_WORKER") in ("w0", "w1"):
         ranks = trainer.global_rank, L.utilities.rank_zero_only.rank, trainer.world_size
         assert ranks == (int(os.environ["RANK"]),) * 2 + (2,), ranks
-    trainer.fit(module, ckpt_path=CHECKPOINT)
+    trainer.fit(module)
     state = {name: value.tolist() for name, value in module.state_dict().items()}
     (scores,) = [{}] if "ported" in FAULTS else trainer.test(module, verbose=False)
     if not trainer.is_global_zero:
@@ -284,7 +268,7 @@ def train_as_hydra_does(case):
 def run_script(arguments):
     warnings.filterwarnings("ignore", ".*(many workers|LeafSpec|During .trainer.test|to overfit)")
     warnings.filterwarnings("ignore", "torch.distributed.nn.functional.all_gather is deprecated")
-    for argument in arguments[:-2] if CHECKPOINT else arguments:
+    for argument in arguments:
         if "=" in argument:
             name, _, value = argument.partition("=")
             FAULTS[name] = value.split(",")
@@ -309,7 +293,6 @@ def launch(directory, options, arguments):
     for stream in (1, 2):
         os.dup2(output, stream)
     if not options.startswith("ddp"):
-        os.environ["LAUNCHER_PID"] = str(os.getpid())
         fixed = ["run", "--no-report", "--patience", "40", "--run-dir", "run"]
         forked.main([*fixed, *shlex.split(options), __file__, *arguments.split()])
     size, port = int(options.split()[1]), reserve_port("127.0.0.1")

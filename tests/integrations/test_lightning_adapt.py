@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -36,26 +35,18 @@ class Runs:
         return (self.directory / folder / "output").read_text()
 
     def list_warnings(self, folder):
-        return re.findall(r"(?im)^.*(?:warning|\.py:\d+: ).*$", self.read_output(folder))
+        return re.findall(
+            r"(?m)^.*(?:shoal warning|shoal/\S+\.py:\d+: ).*$", self.read_output(folder)
+        )
 
     def read(self, folder, case):
         assert self.codes[folder][-1] == 0, self.read_output(folder)
         return json.loads((self.directory / folder / f"{case}.json").read_text())
 
-    def assert_equals_ddp(self, folder, case, workers=2):
+    def assert_equals_ddp(self, folder, case):
         own, ddp = self.read(folder, case), self.read("ddp", case)
         assert own.pop("files") == ddp.pop("files")
-        if case in UNDIVIDED.split():  # Each worker that is present then counts the whole test set.
-            for scores in (ddp["scores"], ddp["log"][-1]):
-                names = ("metric", "sum", "gathered")
-                scores.update({name: scores[name] / 2 * workers for name in names})
         assert_close(own, ddp)
-
-
-def interrupt(case, step, workers):
-    """Stop a run with SIGTERM, and resume it at another size."""
-    arguments = f"stop={step} {case}"
-    return [(case, f"{ADAPT} 2", arguments), (case, f"--resume --workers {workers}", arguments)]
 
 
 @pytest.fixture(scope="module")
@@ -63,53 +54,28 @@ def runs(tmp_path_factory):
     cases = f"{DIVIDED} {UNDIVIDED} manual"
     return Runs(
         tmp_path_factory.mktemp("runs"),
-        ("ddp", "ddp 2", f"{cases} even even_sequential manual_split"),
+        ("ddp", "ddp 2", f"{cases} even even_sequential"),
         ("calm", f"{ADAPT} 2:2", cases),
         ("kills", f"{ADAPT} 2:2", "kill=2:0,6:1 padded"),
-        *interrupt("limited", 2, workers=1),
-        *interrupt("padded", 3, workers=3),
-        *interrupt("manual_split", 3, workers=3),
         ("ported", "--workers 2:2", "ported= even even_sequential"),
         ("diloco", f"{ADAPT} 2:2 --sync diloco:sync_every=2", "even"),
-        ("fsdp", f"{ADAPT} 1", "hydra= fsdp"),
+        ("fsdp", f"{ADAPT} 1 --sync diloco", "hydra= fsdp"),
     )
 
 
-@pytest.mark.parametrize("case", [*DIVIDED.split(), *UNDIVIDED.split()])
+@pytest.mark.parametrize("case", [*DIVIDED.split(), *UNDIVIDED.split(), "manual"])
 def test_weights_statistics_logs_and_files_equal_those_of_ddp(runs, case):
     runs.assert_equals_ddp("calm", case)
 
 
-def test_manual_optimization_equals_ddp(runs):
-    # DDP's other ranks validate with their own running statistics here, so the scores differ.
-    assert_close(runs.read("calm", "manual")["state"], runs.read("ddp", "manual")["state"])
-
-
-def test_manual_optimization_splits_the_batch_among_more_workers(runs):
-    case = "manual_split"
-    assert_close(runs.read(case, case)["state"], runs.read("ddp", case)["state"])
-    assert runs.list_warnings(case) == []
-
-
 def test_replacements_continue_the_first_directory(runs):
-    assert runs.read_output("kills").count("was killed by SIGKILL") == 2
+    assert runs.read_output("kills").count("ended with signal 9") == 2
     runs.assert_equals_ddp("kills", "padded")
 
 
-@pytest.mark.parametrize("case", ["limited", "padded"])
-def test_a_resume_at_another_size_equals_ddp(runs, case):
-    assert runs.codes[case] == [75, 0], runs.read_output(case)
-    runs.assert_equals_ddp(case, case)
-
-
-@pytest.mark.parametrize("folder", ["kills", "limited", "diloco"])
+@pytest.mark.parametrize("folder", ["calm", "kills", "diloco"])
 def test_no_warning_is_printed(runs, folder):
     assert runs.list_warnings(folder) == []
-
-
-def test_only_the_loader_that_is_not_divided_causes_a_warning(runs):
-    (warning,) = runs.list_warnings("calm")
-    assert "All 2 ranks draw the same batches from the sampler SequentialSampler" in warning
 
 
 @pytest.mark.parametrize("case", ["even", "even_sequential"])
@@ -139,41 +105,7 @@ def test_fsdp_is_refused_with_a_command_although_the_script_catches_errors(runs)
 
 
 @pytest.mark.release_check
-def test_fewer_workers_with_the_standalone_package(tmp_path):
-    cases = ["steps", "stream", "two_loaders", "shard", "buckets", "own_sampler"]
-    runs = Runs(
-        tmp_path,
-        ("ddp", "ddp 2", " ".join([*cases, "padded"])),
-        *(run for case in cases for run in interrupt(case, 3, workers=1)),
-        ("survivor", f"{ADAPT} 1:2", "kill=3:0 padded"),
-        LIGHTNING_PACKAGE="pytorch_lightning",
-    )
-    for case in cases:
-        runs.assert_equals_ddp(case, case, workers=1)
-    runs.assert_equals_ddp("survivor", "padded")
-
-
-@pytest.mark.release_check
-def test_synchronized_batch_norm_has_the_same_weights_at_another_size(tmp_path):
-    """torch's own runs only on GPUs, so the reference is the undisturbed run."""
-    case = "sync_batchnorm"
-    runs = Runs(tmp_path, ("calm", f"{ADAPT} 2:2", case), *interrupt(case, 3, workers=1))
-    assert_close(runs.read(case, case)["state"], runs.read("calm", case)["state"])
-    assert runs.list_warnings(case) == []
-
-
-@pytest.mark.release_check
-def test_the_commands_that_refusals_suggest_survive_a_kill(tmp_path):
-    cases = {"hook": "kill=6:1 hook", "manual": "kill=6:0 manual"}
-    refused = Runs(tmp_path, *[(name, f"{ADAPT} 2", text) for name, text in cases.items()])
-    assert refused.codes == {"hook": [2], "manual": [2]}
-    suggested = []
-    for name, arguments in cases.items():
-        command = re.findall(r"\n  shoal run (.*)", refused.read_output(name))[-1]
-        options = shlex.split(command)[: -1 - len(arguments.split())]
-        suggested.append((name, shlex.join(options), arguments))
-    runs = Runs(tmp_path, ("ddp", "ddp 2", "hook manual"), *suggested)
-    for name in cases:
-        assert (tmp_path / name / "killed6").exists()
-        assert_close(runs.read(name, name)["state"], runs.read("ddp", name)["state"])
-    assert "Restoring states from the checkpoint" in runs.read_output("hook")
+@pytest.mark.parametrize("case", ["steps", "stream", "two_loaders", "shard", "buckets", "stateful"])
+def test_kills_with_the_standalone_package(tmp_path, case):
+    runs = ("ddp", "ddp 2", case), ("kills", f"{ADAPT} 2:2", f"kill=3:0,7:1 {case}")
+    Runs(tmp_path, *runs, LIGHTNING_PACKAGE="pytorch_lightning").assert_equals_ddp("kills", case)

@@ -76,7 +76,7 @@ def test_a_disturbed_lightning_run_has_the_undisturbed_ones_rows(tmp_path):
         "from lightning.fabric.loggers import tensorboard\n"
         "tensorboard._TENSORBOARD_AVAILABLE = False\n" + (INPUTS / SCRIPTS["lightning"]).read_text()
     )
-    options = ["--inputs", project, "--output", tmp_path / "runs", "--accept", "partial-means"]
+    options = ["--inputs", project, "--output", tmp_path / "runs"]
     command = [sys.executable, "-m", "tests.whole_result", "--adapt", "lightning", *options]
     command += ["--disturb", "kill-first@7,stop@12", "--", "train.py"]
     done = subprocess.run(command, capture_output=True, text=True)

@@ -117,7 +117,6 @@ def main(arguments):
             reference = cloud.run_undisturbed()
             if arguments.short:
                 replace_first_machine(cloud, "ab", "c")
-                assert cloud.read_output("b").count("The upload ends at step") == 1
             elif arguments.lost_start:
                 lose_start(cloud)
             else:

@@ -1,6 +1,7 @@
 """An ordinary Lightning script with default paths. Its best model is an early one, which it tests and saves."""
 
 import json
+import os
 from pathlib import Path
 
 import lightning
@@ -26,7 +27,7 @@ class Regressor(lightning.LightningModule):
         return nn.functional.mse_loss(self.layers(batch[0]), batch[1])
 
     def training_step(self, batch):
-        self.log("loss", loss := self.compute_loss(batch), sync_dist=True)
+        self.log("loss", loss := self.compute_loss(batch))
         return loss
 
     def validation_step(self, batch):
@@ -47,6 +48,7 @@ Path("csv", "labels.json").write_text('["x", "y", "z"]')  # Its set-up writes a 
 best = ModelCheckpoint(monitor="val_loss", save_top_k=2)
 trainer = lightning.Trainer(
     accelerator="cpu",
+    devices=int(os.environ["WORLD_SIZE"]),
     strategy="ddp",
     max_epochs=6,
     log_every_n_steps=1,

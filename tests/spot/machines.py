@@ -38,7 +38,6 @@ class Cloud:
         self.machines = {}
         self.step = 0
         self._inputs = inputs
-        self.restarts = framework == "transformers"
         self._framework = framework
         self._program = program
         self._size = size
@@ -68,15 +67,9 @@ class Cloud:
             )
 
     def run_undisturbed(self):
-        """Train on one machine without a bucket, and return the directory that has the results.
-
-        A restarted trainer's reference is torchrun itself.
-        """
+        """Train under torchrun on one machine, and return the directory that has the results."""
         (results := self.directory / "undisturbed").mkdir()
-        options = ["--no-report", "--run-dir", self.directory / "run", "--adapt", self._framework]
-        command = ["shoal", "run", *options, f"--workers={self._size}:{self._size}"]
-        if self.restarts:
-            command = Program([], self._inputs, self._size).build_torchrun_command()
+        command = Program([], self._inputs, self._size).build_torchrun_command()
         self._start("undisturbed", command, results)
         self.expect_exit("undisturbed", 0)
         results.rmdir()
@@ -118,10 +111,8 @@ class Cloud:
     def add(self, name):
         """Start a machine, and take steps until all machines train."""
         self.start(name)
-        if not self.restarts:  # There, a new machine runs the set-up together with the others.
-            self.wait_until(lambda: any(self.control.glob(f"ready-{name}-*")), f"{name}'s set-up")
         # Each step is a chance to join, and the run has only a few.
-        while not self._all_wait_within(RESTART_SECONDS if self.restarts else 1):
+        while not self._all_wait_within(RESTART_SECONDS):
             self.advance()
 
     def _all_wait_within(self, seconds):

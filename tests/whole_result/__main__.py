@@ -50,7 +50,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--timeout-seconds", type=float, default=900, help="for each run")
     add("--network", action="store_true", help="do not confine the runs to loopback")
     add("--compare", nargs=2, type=Path, metavar=("REFERENCE", "OTHER"), help="run nothing")
-    add("--accept", action="append", default=[], choices=CONDITIONAL, help="an entry for Lightning")
+    add("--accept", action="append", default=[], choices=CONDITIONAL, help="a conditional entry")
     add("--ignore", action="append", default=[], metavar="PATTERN", help="paths that are no result")
     add("--no-hooks", action="store_true", help="leave out the hooks, as after a failure or resize")
     add("--all", action="store_true", help="print every difference, also the accepted ones")
@@ -64,16 +64,11 @@ def launch_both(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
         parser.error(f"--inputs {options.inputs} is not a directory.")
     if options.output.resolve().is_relative_to(options.inputs.resolve()):
         parser.error(f"--output {options.output} is inside --inputs. Choose another place.")
-    is_exact = options.adapt == "transformers"
     try:
-        disturbances = (
-            parse_disturbances(options.disturb, keeps_size=is_exact) if options.disturb else []
-        )
+        disturbances = parse_disturbances(options.disturb) if options.disturb else []
     except ValueError as error:
         parser.error(str(error))
-    has_own_reference = bool(disturbances) and not is_exact
-    names = ("undisturbed", "disturbed") if has_own_reference else ("torchrun", "shoal")
-    reference, actual = (options.output / name for name in names)
+    reference, actual = options.output / "torchrun", options.output / "shoal"
     if reference.exists() or actual.exists():
         parser.error(f"--output {options.output} already has a run. Remove it, or choose another.")
     # Resolving the link would leave its environment.
@@ -90,7 +85,7 @@ def launch_both(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
     command = program.build_shoal_command(
         options.adapt, shoal_options, is_elastic=bool(disturbances)
     )
-    program.run(command if has_own_reference else program.build_torchrun_command(), reference)
+    program.run(program.build_torchrun_command(), reference)
     if disturbances:
         announce = functools.partial(print, flush=True)
         DisturbedRun(program, command, actual, list_positions(reference), announce).run(
@@ -113,7 +108,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not directory.is_dir():
             parser.error(f"{directory} is not a directory.")
     parts = [VALUES] if options.no_hooks or options.disturb else [HOOKS, VALUES]
-    if options.adapt == "transformers":
+    if options.adapt and not options.accept:
         comparison = compare_exactly(*directories, ignore=options.ignore, parts=parts)
     else:
         accept = [CONDITIONAL[name] for name in options.accept]

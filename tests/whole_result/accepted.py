@@ -1,6 +1,6 @@
-"""The differences from torchrun that are no fault in a Lightning run. The manual lists exactly these.
+"""The differences from torchrun that are no fault under the elastic adapters. The manual lists exactly these.
 
-A restarted ``Trainer`` may differ only in times.
+A restarted trainer may differ only in times, unless its size changes.
 An entry covers as little as it can. A conditional one would hide faults in other scripts, so it applies
 only if the caller states that its condition holds.
 """

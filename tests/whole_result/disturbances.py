@@ -10,14 +10,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from shoal.launcher.rundir import read_events
 from tests.whole_result.launch import Launch, LaunchError, Program
-from tests.whole_result.recorder import CALLS_FILE, LIMIT_FILE, STEPS_FILE
+from tests.whole_result.recorder import LIMIT_FILE, STEPS_FILE
 from tests.whole_result.records import OWN_DIRECTORY, locate_records
 
 KINDS = ("kill-first", "kill-last", "shrink", "grow", "stop")
-# A worker joins or leaves only between steps, and the run may have few. So each step waits longer.
-_PAUSES_SECONDS = (1, 2, 2, 4, 8, 16, 30)
+_STOP_SECONDS = 1  # until the launcher has passed the signal on
 _RESUMABLE = 75
 
 
@@ -29,9 +27,9 @@ class Disturbance:
     step: int | None = None
 
 
-def parse_disturbances(text: str, *, keeps_size: bool = False) -> list[Disturbance]:
-    """Parse ``all``, or a list such as ``kill-first@8,stop``. With ``keeps_size``, ``all`` has no resize."""
-    kinds = [kind for kind in KINDS if not (keeps_size and kind in ("shrink", "grow"))]
+def parse_disturbances(text: str) -> list[Disturbance]:
+    """Parse ``all``, or a list such as ``kill-first@8,stop``. ``all`` has no resize."""
+    kinds = [kind for kind in KINDS if kind not in ("shrink", "grow")]
     disturbances = []
     for item in kinds if text == "all" else text.split(","):
         kind, _, step = item.partition("@")
@@ -102,8 +100,6 @@ class DisturbedRun:
 
     def _apply(self, kind: str) -> None:
         before = self._list_pids()
-        earlier_changes = len(self._list_sizes())
-        started = self._list_started()
         if kind == "stop":
             self._stop_and_resume()
             return
@@ -114,22 +110,7 @@ class DisturbedRun:
         else:
             self._size += 1 if kind == "grow" else -1
             self._running.call_shoal("resize", str(self._run_dir.resolve()), str(self._size))
-        if self._command[self._command.index("--adapt") + 1] == "transformers":
-            self._await_restart(set(before))
-            return
-        if kind != "shrink":
-            self._allow(self._step + 1)  # The others notice a failure only in their step.
-            self._wait_until(lambda: self._list_started() - started, "a new worker's training call")
-        for pause in _PAUSES_SECONDS:
-            time.sleep(pause)
-            self._allow(self._step + 1)
-            self._wait_until(self._list_pids, f"step {self._step}")
-            if self._list_sizes()[earlier_changes:][-1:] == [self._size]:
-                break
-        else:
-            raise self._running.explain(f"has not reached {self._size} workers after {kind}")
-        self._advance_to(self._step)
-        self._forget(set(before) - set(self._list_pids()))
+        self._await_restart(set(before))
 
     def _await_restart(self, before: set[int]) -> None:
         """All ranks of a ``Trainer`` exit, and new ones begin the same step."""
@@ -140,7 +121,7 @@ class DisturbedRun:
     def _stop_and_resume(self) -> None:
         launch = self._running
         launch.process.send_signal(signal.SIGTERM)
-        time.sleep(_PAUSES_SECONDS[0])
+        time.sleep(_STOP_SECONDS)
         while launch.process.poll() is None:
             self._allow(self._step + 1)
             self._wait_until(
@@ -182,19 +163,6 @@ class DisturbedRun:
         rows = _read_lines(self._records / STEPS_FILE)
         ranks = {row["pid"]: row["rank"] for row in rows if row["position"] == position}
         return sorted((pid for pid in ranks if not self._has_exited(pid)), key=ranks.__getitem__)
-
-    def _list_started(self) -> set[int]:
-        """Return the processes that have reached the call that is training."""
-        call = self._positions[self._step - 1][0]
-        return {
-            row["pid"] for row in _read_lines(self._records / CALLS_FILE) if row["call"] == call
-        }
-
-    def _list_sizes(self) -> list[int]:
-        """Return the number of workers after each change."""
-        return [
-            row["workers_after"] for row in read_events(self._run_dir) if "workers_after" in row
-        ]
 
     @staticmethod
     def _has_exited(pid: int) -> bool:

@@ -54,15 +54,14 @@ def test_the_recorder_has_each_ranks_steps_and_calls(framework, runs):
 
 
 def test_the_whole_result_is_torchruns(framework, runs):
-    compare = compare_exactly if framework == "transformers" else compare_runs
-    comparison = compare(*runs)
+    comparison = compare_exactly(*runs)
     assert not comparison.differences, comparison.format_report()
 
 
 @pytest.mark.release_check
-def test_a_disturbed_trainer_has_torchruns_whole_result(tmp_path, capsys):
+def test_a_disturbed_trainer_has_torchruns_whole_result(framework, tmp_path, capsys):
     places = ["--inputs", str(INPUTS), "--output", str(tmp_path)]
-    code = main(["--adapt", "transformers", "--disturb", "all", *places, SCRIPTS["transformers"]])
+    code = main(["--adapt", framework, "--disturb", "all", *places, SCRIPTS[framework]])
     report = capsys.readouterr()
     assert code == 0, report.out + report.err
     assert report.out.count(f" of {STEPS}\n") == 3

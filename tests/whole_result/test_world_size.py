@@ -8,37 +8,8 @@ from tests.whole_result.comparison import compare_runs
 from tests.whole_result.disturbances import DisturbedRun, list_positions, parse_disturbances
 from tests.whole_result.launch import Program
 from tests.whole_result.preloaded import INPUTS, SCRIPTS
-from tests.whole_result.records import OWN_DIRECTORY
 
 pytestmark = [pytest.mark.processes, pytest.mark.release_check, pytest.mark.timeout(900)]
-RANKS = 3
-# After training, the present workers are the ranks, and each writes its own share.
-SHARES = ("out/predictions_*", "out/rows.json", "out/result.json")
-# Lightning logs a step's value from the batches of one worker, which here has those of several ranks.
-STEP_LOGS = ("out/csv", "out/tensorboard")
-
-
-def test_lightning_that_starts_on_one_worker_and_grows_to_two_equals_three_ranks(tmp_path):
-    inputs = tmp_path / "inputs"
-    inputs.mkdir()
-    script = (INPUTS / SCRIPTS["lightning"]).read_text()
-    # torchrun would pad an evaluation of 16 samples, and might then choose another best epoch.
-    script = script.replace("devices=2", f"devices={RANKS}").replace("points(16,", "points(24,")
-    (inputs / "train.py").write_text(script)
-    reference, actual = tmp_path / "torchrun", tmp_path / "shoal"
-    program = Program(["train.py"], inputs, RANKS, timeout_seconds=300)
-    program.run(program.build_torchrun_command(), reference)
-
-    program = replace(program, workers=1)
-    command = program.build_shoal_command("lightning", [f"--world-size={RANKS}"], is_elastic=True)
-    run = DisturbedRun(program, command, actual, list_positions(reference), print)
-    run.run(parse_disturbances("grow@3"))
-
-    comparison = compare_runs(reference, actual, ignore=SHARES + STEP_LOGS, parts=())
-    assert [str(each) for each in comparison.differences] == []
-    assert any(name.endswith(".ckpt") for name in comparison.compared)
-    output = (actual / OWN_DIRECTORY / "output.txt").read_text()
-    assert "stays 12 at every size, as under torchrun with a world size of 3" in output
 
 
 def test_a_trainer_that_starts_on_one_worker_and_grows_has_the_weights_of_two_ranks(tmp_path):

@@ -1,7 +1,6 @@
 """An unedited Lightning script that gathers and pickles in every hook, and tests and predicts afterwards.
 
-``devices=N`` is the Trainer's argument. With ``kill``, rank 1 dies in its prediction. With ``ends``, it
-observes only the end of an epoch and what follows the training.
+``devices=N`` is the Trainer's argument. With ``kill``, rank 1 dies in its prediction.
 """
 
 import json
@@ -27,8 +26,7 @@ HOOKS = [
         ("on_fit", "on_train", "on_validation", "on_test", "on_predict", "on_sanity")
     )
 ] + ["on_before_optimizer_step"]
-ENDS = ["on_train_epoch_end", "on_train_end", "on_fit_end", "on_test_start", "on_predict_end"]
-SEEN = set()  # An attribute would travel to a resume.
+SEEN = set()
 ROWS = torch.arange(23.0)[:, None]
 
 
@@ -53,7 +51,8 @@ class Model(pl.LightningModule):
         self.log("mean", batch.mean(), sync_dist=True)
 
     def predict_step(self, batch, index):
-        if "kill" in sys.argv and self.global_rank == 1 and index == 1:
+        if "kill" in sys.argv and self.global_rank == 1 and not Path("killed").exists():
+            Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         return batch.flatten().tolist()
 
@@ -115,10 +114,8 @@ class Writer(pl.callbacks.BasePredictionWriter):
 
 def main():
     warnings.filterwarnings("ignore", module="(lightning|torch)")
-    observations.plan_stop()
     for name in HOOKS:
-        if "ends" not in sys.argv or name in ENDS:
-            add_hook(name)
+        add_hook(name)
     devices = next(int(word[8:]) for word in sys.argv if word.startswith("devices="))
     trainer = pl.Trainer(
         accelerator="cpu",
@@ -142,10 +139,6 @@ def main():
         Path("scores.json").write_text(json.dumps(scores))
         loaded = pickle.loads(pickle.dumps(trainer))
         Path("strategy").write_text(type(loaded.strategy).__name__)
-    if trainer.is_global_zero:  # Lightning recommends this for a test that counts each sample once.
-        single = pl.Trainer(accelerator="cpu", devices=1, logger=False, enable_progress_bar=False)
-        (scores,) = single.test(model, DataLoader(ROWS, 2), verbose=False)
-        assert (scores["tested"], single.global_rank, single.world_size) == (23, 0, 1)
     observations.write()
 
 

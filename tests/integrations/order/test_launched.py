@@ -15,19 +15,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.release_check, pytest.mark.time
 
 
 @pytest.mark.parametrize(
-    ("workers", "arguments"),
-    [
-        (RANKS, "lightning-cuts_in_set_epoch lightning-assigned_weights"),
-        (RANKS, "kill=4 lightning-numpy_by_rank"),
-        (1, "lightning-cuts_in_set_epoch lightning-numpy_by_rank lightning-injected"),
-        (1, "lightning-injected lightning-distributed_made_early"),
-        (2, "lightning-distributed lightning-cuts_in_set_epoch_made_early"),
-    ],
+    "arguments",
+    ["lightning-cuts_in_set_epoch lightning-assigned_weights", "kill=4 lightning-numpy_by_rank"],
 )
-def test_each_step_has_the_batches_of_torchruns(tmp_path, workers, arguments):
-    options = f"--no-report --run-dir run --workers {workers}:{workers} --adapt lightning"
-    if workers != RANKS:
-        options += f" --world-size {RANKS}"
+def test_each_step_has_the_batches_of_torchruns(tmp_path, arguments):
+    options = f"--no-report --run-dir run --workers {RANKS}:{RANKS} --adapt lightning"
     script = f"-m tests.integrations.order.launched {arguments}"
     paths = os.pathsep.join(map(str, [ROOT / "src", ROOT, ROOT / "tests" / "startup"]))
     done = subprocess.run(
@@ -39,7 +31,7 @@ def test_each_step_has_the_batches_of_torchruns(tmp_path, workers, arguments):
         text=True,
     )
     assert done.returncode == 0, done.stdout
-    assert done.stdout.count("was killed by SIGKILL") == arguments.count("kill=")
+    assert done.stdout.count("ended with signal 9") == arguments.count("kill=")
     recorded = json.loads(FIXTURE.read_text())
     for row in recorded.keys() & arguments.split():
         steps = defaultdict(set)  # A retried step has its batches twice.

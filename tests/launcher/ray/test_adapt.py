@@ -34,8 +34,7 @@ def test_a_tool_on_two_nodes_leaves_its_files_after_a_kill(tmp_path, framework, 
         site.cluster.add_node(node_ip_address="127.0.0.2")
         assert site.run(*options, "--script=kill.toml", "train.py").wait(2 * SECONDS) == 0
         assert {row["host"] for row in site.events("worker_placed")} == {"127.0.0.1", "127.0.0.2"}
-        replacements = 2 if framework == "transformers" else 1  # All of its ranks restart.
-        assert len(site.events("worker_placed")) == 2 + replacements
+        assert len(site.events("worker_placed")) == 4  # All ranks restart.
 
     # The kill comes at any moment, also between a step's commit and its row in the log.
     results = site.out / "external-files" if is_shipped else site.code

@@ -41,24 +41,14 @@ def admit_joiners_at_once(module):
     module.MAX_RESTART_SHARE = 1.0
 
 
-def pace_fleet(module):
-    next_step = module.AllReduceStrategy.next_step
+def pace_lightning(module):
+    begin_step = module.Training._begin_step
 
-    def wait_and_begin(strategy):
-        wait_before(strategy.session.progress.step, strategy.session.progress.workers)
-        return next_step(strategy)
+    def wait_and_begin(training):
+        wait_before(training._trainer.global_step, training._trainer.world_size)
+        return begin_step(training)
 
-    module.AllReduceStrategy.next_step = wait_and_begin
-
-
-def report_readiness(module):
-    join = module.TrainerRun.join
-
-    def report_and_join(*args, **kwargs):
-        mark(f"ready-{MACHINE}-{os.environ['SHOAL_WORKER']}")
-        return join(*args, **kwargs)
-
-    module.TrainerRun.join = report_and_join
+    module.Training._begin_step = wait_and_begin
 
 
 def count_uploads(module):
@@ -122,11 +112,9 @@ def record_writes(_module):
 
 
 if MACHINE != "undisturbed":
-    after_import("shoal.fleet.strategies.all_reduce", pace_fleet)
+    after_import("shoal.trainers.lightning.training", pace_lightning)
     after_import("transformers.trainer_callback", pace_trainer)
     after_import("shoal.launcher.supervisor.trainer_sizes", admit_joiners_at_once)
-    after_import("shoal.trainers.transformers.files", record_writes)
-    after_import("shoal.integrations.shared.run", report_readiness)
-    after_import("shoal.integrations.shared.run", record_writes)
+    after_import("shoal.trainers.files", record_writes)
     after_import("shoal._support.bucket", count_uploads)
     after_import("shoal.launcher.storage.bucket.mirror", hold_back_checkpoints)

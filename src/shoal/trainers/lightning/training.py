@@ -9,6 +9,7 @@ an update, it repeats the step's last batch without the pass and the update, and
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import weakref
@@ -64,15 +65,16 @@ def restarting(trainer: Any, package: Any) -> Iterator[None]:
             "--replica-size, or omit --adapt and say with --resume-args how the script resumes."
         )
 
+    def begin(stack: ExitStack, create_process_group: Callable[[], None]) -> None:
+        create_process_group()
+        run, saved = open_training(stack, trainer.strategy.root_device)
+        stack.enter_context(Training(trainer, package, run, saved, stack).surviving())
+
     # Inside Lightning's own handler of errors, which would save and tear down for a lost rank too.
     def run_with_restarts(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        trainer.strategy.setup_environment()
         with ExitStack() as stack:
-            training = Training(
-                trainer, package, *open_training(stack, trainer.strategy.root_device), stack
-            )
-            with training.surviving():
-                return run(*args, **kwargs)
+            wrap(stack, trainer.strategy, "setup_environment", functools.partial(begin, stack))
+            return run(*args, **kwargs)
 
     with ExitStack() as outer:
         wrap(outer, trainer, "_run", run_with_restarts)
