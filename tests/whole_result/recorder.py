@@ -20,7 +20,6 @@ from collections import UserDict, deque
 from shoal._support.import_watch import after_import
 
 DIRECTORY_VARIABLE = "WHOLE_RESULT_RECORDS"
-CALLS_FILE = "calls.jsonl"
 STEPS_FILE = "steps.jsonl"
 LIMIT_FILE = "limit.json"
 """If it exists, workers wait at the start of the step whose position it holds."""
@@ -174,7 +173,6 @@ def record_calls(owner, names, read_values):
                 return method(trainer, *args, **kwargs)
             token = _call.set(name)
             _calls.append(name)
-            append_line(CALLS_FILE, call=len(_calls))
             try:
                 result = method(trainer, *args, **kwargs)
             finally:

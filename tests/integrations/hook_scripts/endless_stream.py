@@ -22,7 +22,7 @@ class Model(pl.LightningModule):
         self.layer = torch.nn.Linear(1, 1)
 
     def training_step(self, batch, _):
-        disturbance.reach("training_step", self.global_step, self.trainer.strategy.fleet)
+        disturbance.reach("training_step", self.global_step)
         return self.layer(batch).square().mean()
 
     def configure_optimizers(self):

@@ -30,13 +30,5 @@ def observe_copies(place, **objects):
         rows.append({"place": place, "kind": "copy", "name": name, "fault": fault})
 
 
-def plan_stop():
-    """The test's file ``stop`` preempts the launch after a step, through the means of `shoal check`."""
-    if Path("stop").exists():
-        overrides = json.loads(os.environ["SHOAL_OVERRIDES"])
-        overrides["stop_step"] = int(Path("stop").read_text())
-        os.environ["SHOAL_OVERRIDES"] = json.dumps(overrides)
-
-
 def write():
     Path(f"observed-{os.getpid()}.json").write_text(json.dumps(rows))

@@ -19,7 +19,7 @@ class Model(pl.LightningModule):
         self.validated_at = []
 
     def training_step(self, batch, _):
-        disturbance.reach(self.name, self.global_step, self.trainer.strategy.fleet)
+        disturbance.reach(self.name, self.global_step)
         loss = self.layer(batch).square().mean()
         self.trajectory.append([self.global_step, loss.item()])
         self.log("loss", loss, sync_dist=True)
