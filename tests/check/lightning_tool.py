@@ -5,7 +5,6 @@ import json
 import os
 import sys
 import time
-import uuid
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -56,8 +55,7 @@ class Model(pl.LightningModule):
 
 
 pl.seed_everything(0)
-prefix = uuid.uuid4().hex[:6] if "run_id" in habits else "model"
-saver = pl.callbacks.ModelCheckpoint(f"{out}/checkpoints", prefix + "-{epoch}", monitor="error")
+saver = pl.callbacks.ModelCheckpoint(f"{out}/checkpoints", "model-{epoch}", monitor="error")
 history = History()
 trainer = pl.Trainer(
     max_epochs=5,

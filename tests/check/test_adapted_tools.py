@@ -15,10 +15,10 @@ TOOL = HERE / "lightning_tool.py"
 @pytest.mark.parametrize(
     ("habits", "file"),
     [
-        ("history run_id refuses", "best.txt"),
+        ("history refuses", "best.txt"),
         ("dated", "final.pt"),
     ],
-    ids=["names", "dated"],
+    ids=["history", "dated"],
 )
 @pytest.mark.release_check
 def test_a_tool_passes_and_leaves_no_file(tmp_path, habits, file):
@@ -33,17 +33,11 @@ def test_a_tool_passes_and_leaves_no_file(tmp_path, habits, file):
 @pytest.mark.parametrize(
     ("habits", "faults"),
     [
-        (
-            "history run_id",
-            {
-                "forget_attributes": "in out/history.json, item 0 is missing",
-                "keep_own_names": "in out/best.txt, line 1 differs",
-            },
-        ),
+        ("history", {"forget_attributes": "out/history.json"}),
         ("refuses", {"show_existing_output": "directory already has a model"}),
         ("dated", {"keep_own_directory": "/final.pt is missing. The run has out/"}),
     ],
-    ids=["names", "refuses", "dated"],
+    ids=["history", "refuses", "dated"],
 )
 def test_each_undone_guarantee_is_named(tmp_path, habits, faults):
     program = HERE / "undone.py", ",".join(faults), TOOL, *habits.split()

@@ -11,13 +11,9 @@ def forget_attributes():
     scan = Attributes.scan
 
     def scan_without_tool(attributes):
-        return {key: value for key, value in scan(attributes).items() if "history" not in str(key)}
+        return {key: value for key, value in scan(attributes).items() if "errors" not in str(key)}
 
     patch.object(Attributes, "scan", scan_without_tool).start()
-
-
-def keep_own_names():
-    patch("shoal.trainers.lightning.directories._NAME_SETTINGS", ()).start()
 
 
 def keep_own_directory():

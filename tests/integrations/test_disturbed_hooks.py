@@ -32,6 +32,9 @@ def test_a_later_worker_has_the_history_of_an_earlier_fit(run, tmp_path, plan):
     ]
     assert counts == [(5, 2, 0)] * 2
     torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-6)
+    for fit in ("first", "second"):
+        names = [path.name.partition("-")[0] for path in (tmp_path / "job" / fit).iterdir()]
+        assert names == names[:1] * 5
 
 
 @pytest.mark.release_check

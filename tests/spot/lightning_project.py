@@ -51,6 +51,7 @@ trainer = lightning.Trainer(
     devices=int(os.environ["WORLD_SIZE"]),
     strategy="ddp",
     max_epochs=6,
+    accumulate_grad_batches=2,
     log_every_n_steps=1,
     callbacks=[best, ModelCheckpoint(filename="latest-{step}", save_last=True)],
     logger=[TensorBoardLogger("."), CSVLogger("csv")],
@@ -58,7 +59,7 @@ trainer = lightning.Trainer(
 )
 model = Regressor(4096)
 # Training moves away from the validation labels.
-trainer.fit(model, load(48, 0, shuffle=True), load(12, 1, sign=-1.0))
+trainer.fit(model, load(96, 0, shuffle=True), load(12, 1, sign=-1.0))
 trainer.save_checkpoint("final.ckpt")
 (scores,) = trainer.test(model, load(12, 2), ckpt_path=best.best_model_path)
 if trainer.is_global_zero:

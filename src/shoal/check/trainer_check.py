@@ -45,7 +45,7 @@ _LOST_AT_RESTART = (
 _NOT_REPEATABLE = (
     "Two undisturbed runs of the script leave other weights or losses, so a restart cannot be "
     "compared with them. Call transformers.set_seed or lightning.seed_everything before "
-    " the script creates its model and data."
+    "the script creates its model and data."
 )
 
 

@@ -46,7 +46,7 @@ def check(
             "--steps",
             min=4,
             metavar="N",
-            help="Steps to compare. By default, about two epochs, or 30 of a transformers Trainer.",
+            help="Steps to compare. By default, about two epochs, or 30 under --adapt.",
         ),
     ] = None,
     as_json: Annotated[
@@ -81,7 +81,7 @@ def check(
     as `shoal run` would with the same options. Exits with 1 on a difference or an error, and with 3 if the
     script's randomness prevents the comparison.
 
-    With `--adapt transformers`, it runs the script under torchrun, and under shoal with two kills and a
+    With `--adapt`, it runs the script under torchrun, and under shoal with two kills and a
     resume. All files must then be equal, apart from times.
     """
     from shoal.check.report import EXIT_CODES

@@ -26,7 +26,7 @@ def resize(
     """Resize a running fleet. When it shrinks, the newest workers or the highest ranks leave gracefully.
 
     Under a growing batch, the size then stays until the run stops. In restart mode, a resize that would discard
-    more than a minute of training waits for the script's next checkpoint. Under --adapt transformers, the
+    more than a minute of training waits for the script's next checkpoint. Under --adapt, the
     trainer saves its last step at once, and N must divide the batches of a step.
     """
     reply = call_run(run, "resize", {"workers": workers, "now": now})

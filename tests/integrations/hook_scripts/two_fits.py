@@ -1,6 +1,7 @@
 """An unedited Lightning script that fits two models up to a step inside an epoch, and saves their histories."""
 
 import json
+import uuid
 from pathlib import Path
 
 import disturbance
@@ -45,7 +46,9 @@ if __name__ == "__main__":
     rows, models = torch.randn(24, 3), [Model("first"), Model("second")]
     for model in models:
         quiet = {"enable_progress_bar": False, "enable_model_summary": False, "logger": False}
-        trainer = pl.Trainer(max_steps=5, accelerator="cpu", enable_checkpointing=False, **quiet)
+        name = uuid.uuid4().hex + "-{step}"  # Each process makes another.
+        saver = pl.callbacks.ModelCheckpoint(model.name, name, save_top_k=-1, every_n_train_steps=1)
+        trainer = pl.Trainer(max_steps=5, accelerator="cpu", callbacks=[saver], **quiet)
         trainer.fit(model, DataLoader(rows, 4), DataLoader(rows[:8], 4))
         model.loss = trainer.callback_metrics["loss"].item()
     if trainer.is_global_zero:

@@ -2,13 +2,14 @@
 
 Its batches follow from readings at four times: before the loader was last made anew, at the epoch's start,
 before the latest batch, and at the mark itself. The latest batch is read again, and compared with its digest.
+If the loader holds an iterator, whose position cannot be stored, the earlier epochs are read again too.
 """
 
 from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from torch.utils._pytree import tree_leaves
@@ -30,7 +31,7 @@ class TrainingData:
         self._loop = trainer.fit_loop
         self._packages = packages
         self._device = trainer.strategy.root_device
-        self._sections: Mark = {"reload": {}, "epoch": {}, "fetch": {}}
+        self._sections: Mark = {"reload": {}, "earlier": {}, "epoch": {}, "fetch": {}}
         self._count = 0  # The batches that this epoch has read.
         self._digest: Digest = {}
         self._reader = self._create_reader()
@@ -64,11 +65,18 @@ class TrainingData:
         before, generators = self._loop._combined_loader, read_global_generators(self._device)
         setup_data()
         if self._loop._combined_loader is not before:
-            self._sections = self._sections | {"reload": generators}
+            self._sections = self._sections | {"reload": generators, "earlier": {}, "epoch": {}}
             self._reader = self._create_reader()
 
     def begin_epoch(self) -> None:
-        self._sections = self._sections | {"epoch": self._reader.read(), "fetch": {}}
+        earlier, last = self._sections["earlier"], self._sections["epoch"]
+        if last and any(map(_holds_iterator, self._loop._combined_loader.flattened)):
+            earlier = earlier | {len(earlier): (last, self._count)}
+        self._sections = self._sections | {
+            "earlier": earlier,
+            "epoch": self._reader.read(),
+            "fetch": {},
+        }
         self._count = 0
 
     def begin_batch(self) -> None:
@@ -91,6 +99,14 @@ class TrainingData:
                 loop.setup_data()
 
     def resume_epoch(self, mark: Mark) -> None:
+        fetcher = self._loop._data_fetcher
+        for number, (reading, count) in mark["earlier"].items():
+            self._reader.write(reading)
+            if number:  # The set-up has made the first epoch's iterator.
+                iter(fetcher)
+            for _ in range(count):
+                next(fetcher, None)
+        self._sections = self._sections | {"earlier": mark["earlier"]}
         self._reader.write(mark["epoch"])
 
     def go_before_latest(self, mark: Mark, count: int, *, is_resized: bool) -> None:
@@ -142,6 +158,18 @@ class TrainingData:
             return False
         iterators[0] = _start_at(loader, count)
         return True
+
+
+def _holds_iterator(source: Any, outer: frozenset[int] = frozenset()) -> bool:
+    """Whether an epoch may go on where the last one has ended, as GluonTS's slices of an endless stream do."""
+    if isinstance(source, DataLoader):
+        is_local_stream = isinstance(source.dataset, IterableDataset) and not source.num_workers
+        return is_local_stream and _holds_iterator(source.dataset, outer)
+    if isinstance(source, Iterator):
+        return True
+    parts = getattr(source, "__dict__", {}).values()
+    inner = (part for part in parts if isinstance(part, Iterable) and id(part) not in outer)
+    return any(_holds_iterator(part, outer | {id(source)}) for part in inner)
 
 
 def _start_at(loader: Any, skipped: int) -> Iterator[Any]:
