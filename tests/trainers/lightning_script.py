@@ -78,6 +78,8 @@ class Model(pl.LightningModule):
 
     def validation_step(self, batch):
         self.log("val_loss", self.compute_loss(batch), sync_dist="unsynced" not in options)
+        if "plateau" in options:  # It improves only on rank 0.
+            self.log("rank_score", float(self.global_rank or -self.current_epoch))
 
     def test_step(self, batch):
         self.log("test_loss", self.compute_loss(batch), sync_dist=True)
@@ -87,6 +89,10 @@ class Model(pl.LightningModule):
         optimizer = torch.optim.AdamW(trained.parameters(), 0.02)
         if "swa" in options:
             return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.9)]
+        if "plateau" in options:
+            patience = 0 if "impatient" in options else 99
+            self.plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=patience)
+            return [optimizer], [{"scheduler": self.plateau, "monitor": "rank_score"}]
         steps = 16 if "stream" in options else self.trainer.estimated_stepping_batches
         steps *= self.trainer.world_size if "sized" in options else 1
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (steps + 1))
@@ -194,5 +200,7 @@ if __name__ == "__main__":
         reach("ending", count_steps())
         steps_before += trainer.global_step
     kept = {"draws": notes.draws, "events": notes.events, "scores": scores}
+    if "plateau" in options:
+        kept["plateau"] = model.plateau.state_dict()
     Path(f"out/notes-{trainer.global_rank}.json").write_text(json.dumps(kept))
     trainer.strategy.barrier()

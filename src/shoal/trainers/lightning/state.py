@@ -95,14 +95,13 @@ def read_settings(trainer: Any, package: Any, objects: ScriptObjects) -> dict[st
         [{n: v for n, v in group.items() if n not in _WEIGHT_LISTS} for group in groups]
         for groups in map(_list_groups, trainer.optimizers)
     ]
-    schedulers = [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs]
     settings: dict[str, Any] = {
         "groups": list(map(len, groups)),
         "precision": trainer.precision_plugin.state_dict(),
         "timers": [timer.state_dict() for timer in _list_timers(trainer, package)],
     }
-    with suppress(pickles.Unstorable):  # Then the optimizers' file and the attributes decide.
-        settings["rates"] = pickles.dump((groups, schedulers), "", objects, ()).data
+    with suppress(pickles.Unstorable):  # Then the optimizers' file decides.
+        settings["rates"] = pickles.dump(tuple(groups), "", objects, ()).data
     return settings
 
 
@@ -114,9 +113,7 @@ def write_settings(
     for timer, state in zip(_list_timers(trainer, package), settings["timers"], strict=False):
         timer.load_state_dict(state)
     if "rates" in settings:
-        groups, schedulers = pickles.load(settings["rates"], objects, {})
-        for config, state in zip(trainer.lr_scheduler_configs, schedulers, strict=False):
-            config.scheduler.load_state_dict(state)
+        groups = pickles.load(settings["rates"], objects, {})
         for optimizer, stored in zip(trainer.optimizers, groups, strict=True):
             for group, values in zip(_list_groups(optimizer), stored, strict=False):
                 group.update(values)
@@ -133,6 +130,26 @@ def _list_timers(trainer: Any, package: Any) -> list[Any]:
 def list_optimized(trainer: Any) -> Iterable[torch.Tensor]:
     groups = (group for optimizer in trainer.optimizers for group in _list_groups(optimizer))
     return (weight for group in groups for weight in group["params"])
+
+
+# Each rank's schedulers, which may follow a metric of that rank
+
+
+def read_schedule(trainer: Any, objects: ScriptObjects) -> dict[str, Any]:
+    groups = (group for optimizer in trainer.optimizers for group in _list_groups(optimizer))
+    # Reading a tensor would wait for the GPU.
+    rates = [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
+    schedulers = tuple(config.scheduler.state_dict() for config in trainer.lr_scheduler_configs)
+    with suppress(pickles.Unstorable):
+        return {"rates": str(rates), "states": pickles.dump(schedulers, "", objects, ()).data}
+    return {"rates": str(rates)}  # The attributes decide.
+
+
+def write_schedule(trainer: Any, objects: ScriptObjects, schedule: dict[str, Any]) -> None:
+    if "states" in schedule:
+        schedulers = pickles.load(schedule["states"], objects, {})
+        for config, state in zip(trainer.lr_scheduler_configs, schedulers, strict=False):
+            config.scheduler.load_state_dict(state)
 
 
 # The optimizers' file

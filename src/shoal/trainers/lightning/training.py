@@ -45,6 +45,7 @@ from shoal.trainers.training import RestartedTraining, open_training, wrap
 _MAX_OUTPUT_BYTES = 1 << 20
 _SIZE_SETTINGS = ("accumulate_grad_batches", "val_check_batch")
 _OWN_DIRECTORIES = "(Experiment logs|Checkpoint) directory .* exists and is not empty"
+_RATES = "learning rates"
 _OTHER_ACCUMULATION = "A callback changes the accumulation."
 _OTHER_SCHEDULE = "The script computes its schedule from the world size."
 
@@ -264,9 +265,21 @@ class Training(RestartedTraining[plans.Plan]):
         if reason := not plan.size_reason and explain_rank_scores(trainer):
             self._keep_size(reason)
         self._is_between_steps = False
-        self._reach(Place.START, self._exchange())
+        marks = self._exchange()
+        self._warn_of_other_rates(marks)
+        self._reach(Place.START, marks)
         if self._recovery.start_step():
             self._files.note_checkpoint()
+
+    def _warn_of_other_rates(self, marks: list[Mark]) -> None:
+        rates = list(dict.fromkeys(mark["schedule"]["rates"] for mark in marks))
+        if len(rates) > 1 and _RATES not in self._plan.said:
+            self._plan.said += (_RATES,)
+            self._warn(
+                f"The ranks have different learning rates, {rates[0]} and {rates[1]}, so their "
+                "weights drift apart, as under torchrun. A restart gives all of them one rank's "
+                "weights and rates. If a scheduler monitors a metric, log that with sync_dist=True."
+            )
 
     def _note_batch(self, convert: Callable[[Any], Any], batch: Any) -> Any:
         if self._trainer.training and self._data is not None:
@@ -339,6 +352,7 @@ class Training(RestartedTraining[plans.Plan]):
             {
                 "attributes": self._attributes.scan(),
                 "results": self._results.read(),
+                "schedule": states.read_schedule(self._trainer, self._objects),
                 "ddp": {"sends_buffers": sends_buffers},
                 "files": self._files.state(),
                 "update": update or {},
@@ -464,6 +478,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._results.write([each["results"] for each in point.marks], peers.rank, peers.size)
         if has_settings:
             states.write_settings(trainer, self._package, self._objects, point.common["settings"])
+            states.write_schedule(trainer, self._objects, mark["schedule"])
         write_gradients(trainer.lightning_module, tensors)
         if (sends_buffers := mark["ddp"]["sends_buffers"]) is not None:
             trainer.strategy.model.require_forward_param_sync = sends_buffers

@@ -1,0 +1,36 @@
+"""What public tools on top of Lightning do, each as an option of the small script."""
+
+import pytest
+from lightning.fabric.utilities import AttributeDict
+
+from tests.trainers.test_attributes import restart, start
+from tests.trainers.test_lightning import Job
+
+pytestmark = pytest.mark.timeout(400)
+LIBRARIES = ["lightning.pytorch"]
+
+
+def test_a_librarys_own_kind_of_dict_travels():
+    """A data module makes one when a checkpoint first reads its ``hparams``, as in Darts."""
+    old = start()
+    old.notes.best = AttributeDict(width=8)
+    new, left = restart(old)
+    assert left == {}
+    assert new.notes.best.width == 8
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_each_rank_keeps_its_own_schedulers_state(run, tmp_path):
+    """PyTorch Forecasting reduces the rate on a plateau of each rank's own validation loss."""
+    job = Job(run, tmp_path, "plateau")
+    assert "different learning rates" not in job.launch("kill 0 on_train_batch_end 10")
+    job.assert_is_undisturbed()
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_a_warning_says_once_that_the_ranks_rates_differ(run, tmp_path):
+    job = Job(run, tmp_path, "plateau impatient", workers=0)
+    output = job.launch("kill 0 on_train_batch_end 10")
+    assert output.count("different learning rates, [0.02] and [0.002]") == 1
