@@ -44,6 +44,7 @@ class Model(pl.LightningModule):
         self.head = nn.Linear(width, 1)
         self.mean = MeanMetric()
         self.losses = []
+        self.val_losses = []
 
     def compute_loss(self, batch):
         return (self.head(self.dropout(self.norm(self.base(batch[1])))) - batch[2]).square().mean()
@@ -77,9 +78,19 @@ class Model(pl.LightningModule):
         self.losses.clear()
 
     def validation_step(self, batch):
-        self.log("val_loss", self.compute_loss(batch), sync_dist="unsynced" not in options)
+        loss = self.compute_loss(batch)
+        if "late" in options:
+            self.val_losses.append(loss)
+        else:
+            self.log("val_loss", loss, sync_dist="unsynced" not in options)
         if "plateau" in options:  # It improves only on rank 0.
             self.log("rank_score", float(self.global_rank or -self.current_epoch))
+
+    def on_validation_epoch_end(self):
+        if "late" in options:
+            loss = torch.stack(self.val_losses).mean()
+            self.log("val_loss", loss if "unsynced" in options else self.all_gather(loss).mean())
+            self.val_losses.clear()
 
     def test_step(self, batch):
         self.log("test_loss", self.compute_loss(batch), sync_dist=True)

@@ -34,3 +34,20 @@ def test_a_warning_says_once_that_the_ranks_rates_differ(run, tmp_path):
     job = Job(run, tmp_path, "plateau impatient", workers=0)
     output = job.launch("kill 0 on_train_batch_end 10")
     assert output.count("different learning rates, [0.02] and [0.002]") == 1
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_a_score_that_the_module_gathers_itself_allows_another_size(run, tmp_path):
+    """As NeuralForecast's does."""
+    job = Job(run, tmp_path, "steady late")
+    job.resize({2: 1, 7: 2})
+    job.assert_has_same_steps()
+    assert job.list_faults("out/only-0.pt") == []
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_one_ranks_score_from_the_validations_end_keeps_the_size(run, tmp_path):
+    job = Job(run, tmp_path, "late unsynced", workers=0)
+    assert "covers only one rank's samples" in job.launch()

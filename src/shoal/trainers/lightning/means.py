@@ -105,15 +105,30 @@ def _can_merge(metric: Metric) -> bool:
     return all(way or isinstance(states[name], list) for name, way in metric._reductions.items())
 
 
-def explain_rank_scores(trainer: Any) -> str:
-    """Return a reason to keep the size, if a decision rests on one rank's share of the validation."""
+def _list_unsynced_scores(trainer: Any) -> list[Any]:
+    """Return the validation's results that a decision rests on, and that Lightning does not reduce."""
     deciders = (*trainer.callbacks, *trainer.lr_scheduler_configs)
     monitored = [getattr(each, "monitor", None) for each in deciders]
-    for result in trainer.fit_loop.epoch_loop.val_loop._results.values():
-        name = result.meta.name
-        if name in monitored and result.is_tensor and not result.meta.sync.should:
+    results = trainer.fit_loop.epoch_loop.val_loop._results.values()
+    unsynced = (each for each in results if each.is_tensor and not each.meta.sync.should)
+    return [each.meta for each in unsynced if each.meta.name in monitored]
+
+
+def list_gathered_scores(trainer: Any, peers: Peers) -> list[str]:
+    """Return those of a validation's end on which all ranks agree, as after ``all_gather``. Collective."""
+    names = (each.name for each in _list_unsynced_scores(trainer) if each.fx.endswith("epoch_end"))
+    scores = trainer.callback_metrics
+    own = {name: scores[name].item() for name in names if name in scores}
+    ranks = peers.gather(own)
+    return [name for name in own if all(each.get(name) == own[name] for each in ranks)]
+
+
+def explain_rank_scores(trainer: Any, gathered: list[str]) -> str:
+    """Return a reason to keep the size, if a decision rests on one rank's share of the validation."""
+    for score in _list_unsynced_scores(trainer):
+        if score.name not in gathered:
             return (
-                f"The monitored {name!r} covers only one rank's samples, which another size would "
-                "change. Log it with sync_dist=True."
+                f"The monitored {score.name!r} covers only one rank's samples, which another size "
+                "would change. Log it with sync_dist=True."
             )
     return ""

@@ -32,7 +32,12 @@ from shoal.trainers.lightning import plan as plans
 from shoal.trainers.lightning import state as states
 from shoal.trainers.lightning.data import TrainingData
 from shoal.trainers.lightning.files import TrainerFiles
-from shoal.trainers.lightning.means import LoggedResults, explain_rank_scores, keeping_totals
+from shoal.trainers.lightning.means import (
+    LoggedResults,
+    explain_rank_scores,
+    keeping_totals,
+    list_gathered_scores,
+)
 from shoal.trainers.lightning.resizing import FirstSizeSteps, shift_counters
 from shoal.trainers.logs import locate_records
 from shoal.trainers.marks import Mark
@@ -104,6 +109,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._data: TrainingData | None = None
         self._objects: ScriptObjects
         self._results: LoggedResults
+        self._gathered: list[str] = saved.point.common["gathered"] if saved else []
         self._first_steps: FirstSizeSteps | None = None
         if size != plan.size:
             self._first_steps = FirstSizeSteps(trainer, plan, size, run.peers.rank, stack)
@@ -172,6 +178,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._wrap(trainer.strategy, "backward", self._backward)
         self._wrap(trainer.precision_plugin, "_after_closure", self._await_update)
         self._wrap(trainer.strategy, "optimizer_step", self._update)
+        self._wrap(self._loop.val_loop, "on_run_end", self._end_validation)
         self._wrap(fit_loop, "on_run_end", self._finish)
         return run_stage()
 
@@ -209,7 +216,7 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _check_size(self) -> None:
         trainer, plan = self._trainer, self._plan
-        reason = plans.explain_fixed_size(trainer) or explain_rank_scores(trainer)
+        reason = plans.explain_fixed_size(trainer) or explain_rank_scores(trainer, self._gathered)
         if self._is_sharded:
             reason = "The optimizer divides its state among the ranks."
         schedule = plans.sample_schedule(trainer)
@@ -262,7 +269,7 @@ class Training(RestartedTraining[plans.Plan]):
                 self._recovery.save(is_on_all_disks=True)
                 self._refuse_size(_OTHER_ACCUMULATION)
             self._keep_size(_OTHER_ACCUMULATION)
-        if reason := not plan.size_reason and explain_rank_scores(trainer):
+        if reason := not plan.size_reason and explain_rank_scores(trainer, self._gathered):
             self._keep_size(reason)
         self._is_between_steps = False
         marks = self._exchange()
@@ -334,6 +341,12 @@ class Training(RestartedTraining[plans.Plan]):
         self._until_update.close()
         return result
 
+    def _end_validation(self, end: Callable[[], Any]) -> Any:
+        outputs = end()
+        if self._peers.size > 1:
+            self._gathered = list_gathered_scores(self._trainer, self._peers)
+        return outputs
+
     def _finish(self, end: Callable[[], None]) -> None:
         """What follows may replace the weights, and the script's ending has no marks."""
         self._reach(Place.FINISH, self._exchange())
@@ -365,6 +378,7 @@ class Training(RestartedTraining[plans.Plan]):
         common = {
             "plan": dict(vars(self._plan)),
             "settings": states.read_settings(trainer, self._package, self._objects),
+            "gathered": self._gathered,
             "epoch_steps": math.ceil((self._loop.batch_idx + 1) / trainer.accumulate_grad_batches),
         }
         point = Point(place, self._count_steps() + (place is Place.UPDATE), marks, common)
