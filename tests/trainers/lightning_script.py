@@ -1,7 +1,9 @@
 """``lightning_script.py OPTION...`` is an unedited script, whose files depend on all that it keeps."""
 
+import itertools
 import json
 import os
+import random
 import sys
 from pathlib import Path
 
@@ -34,6 +36,16 @@ class Stream(IterableDataset):
         return (rows[index] for index in range(int(os.environ["RANK"]), 32, 2))
 
 
+class EndlessLoader:
+    """Each epoch takes the next batches, of which it drops some at random."""
+
+    def __init__(self):
+        self.batches = itertools.cycle(DataLoader(make_rows(26), 2))
+
+    def __iter__(self):
+        yield from itertools.islice((each for each in self.batches if random.random() < 0.7), 8)
+
+
 class Model(pl.LightningModule):
     def __init__(self, width=8):
         super().__init__()
@@ -50,6 +62,8 @@ class Model(pl.LightningModule):
         return (self.head(self.dropout(self.norm(self.base(batch[1])))) - batch[2]).square().mean()
 
     def train_dataloader(self):
+        if "endless" in options:
+            return EndlessLoader()
         if "stream" in options:
             return DataLoader(Stream(), 2)
         rows = make_rows(27 + self.current_epoch % 2 if "reload" in options else 27)
@@ -104,7 +118,7 @@ class Model(pl.LightningModule):
             patience = 0 if "impatient" in options else 99
             self.plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=patience)
             return [optimizer], [{"scheduler": self.plateau, "monitor": "rank_score"}]
-        steps = 16 if "stream" in options else self.trainer.estimated_stepping_batches
+        steps = 16 if {"stream", "endless"} & options else self.trainer.estimated_stepping_batches
         steps *= self.trainer.world_size if "sized" in options else 1
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (steps + 1))
         return [optimizer], [{"scheduler": schedule, "interval": "step"}] * (

@@ -51,3 +51,12 @@ def test_a_score_that_the_module_gathers_itself_allows_another_size(run, tmp_pat
 def test_one_ranks_score_from_the_validations_end_keeps_the_size(run, tmp_path):
     job = Job(run, tmp_path, "late unsynced", workers=0)
     assert "covers only one rank's samples" in job.launch()
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_a_stream_that_goes_on_over_the_epochs_keeps_its_position(run, tmp_path):
+    """As GluonTS's does."""
+    job = Job(run, tmp_path, "endless")
+    job.launch("kill 0 on_after_backward 6", "kill 1 on_train_batch_end 14")
+    job.assert_is_undisturbed()

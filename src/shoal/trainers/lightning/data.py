@@ -2,6 +2,7 @@
 
 Its batches follow from readings at four times: before the loader was last made anew, at the epoch's start,
 before the latest batch, and at the mark itself. The latest batch is read again, and compared with its digest.
+A stream that holds an iterator goes on where the last epoch has left it, so its earlier epochs are read too.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from shoal.integrations.shared.attributes import patching
 from shoal.trainers.first_step import Digest, digest_batch
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark
-from shoal.trainers.objects import Root
+from shoal.trainers.objects import Root, ScriptObjects
 from shoal.trainers.readings import DataReader, SkipOnce, make_dataset_root, set_batch_sampler
 
 
@@ -30,7 +31,7 @@ class TrainingData:
         self._loop = trainer.fit_loop
         self._packages = packages
         self._device = trainer.strategy.root_device
-        self._sections: Mark = {"reload": {}, "epoch": {}, "fetch": {}}
+        self._sections: Mark = {"reload": {}, "earlier": {}, "epoch": {}, "fetch": {}}
         self._count = 0  # The batches that this epoch has read.
         self._digest: Digest = {}
         self._reader = self._create_reader()
@@ -64,12 +65,24 @@ class TrainingData:
         before, generators = self._loop._combined_loader, read_global_generators(self._device)
         setup_data()
         if self._loop._combined_loader is not before:
-            self._sections = self._sections | {"reload": generators}
+            self._sections = self._sections | {"reload": generators, "earlier": {}, "epoch": {}}
             self._reader = self._create_reader()
 
     def begin_epoch(self) -> None:
-        self._sections = self._sections | {"epoch": self._reader.read(), "fetch": {}}
+        earlier, last = self._sections["earlier"], self._sections["epoch"]
+        if last and any(map(self._holds_iterator, self._loop._combined_loader.flattened)):
+            earlier = earlier | {len(earlier): (last, self._count)}
+        sections = {"earlier": earlier, "epoch": self._reader.read(), "fetch": {}}
+        self._sections = self._sections | sections
         self._count = 0
+
+    def _holds_iterator(self, stream: Any) -> bool:
+        if isinstance(stream, DataLoader):  # Its processes read copies.
+            if stream.num_workers or not isinstance(stream.dataset, IterableDataset):
+                return False
+            stream = stream.dataset
+        objects = ScriptObjects({"stream": Root(stream)}, self._packages, skipped=(DataLoader,))
+        return any(isinstance(each, Iterator) for each in objects.by_path.values())
 
     def begin_batch(self) -> None:
         self._sections = self._sections | {"fetch": self._reader.read()}
@@ -91,6 +104,14 @@ class TrainingData:
                 loop.setup_data()
 
     def resume_epoch(self, mark: Mark) -> None:
+        fetcher = self._loop._data_fetcher
+        for number, (reading, count) in mark["earlier"].items():
+            self._reader.write(reading)
+            if number:  # The set-up has begun the first.
+                iter(fetcher)
+            for _ in range(count):
+                next(fetcher, None)
+        self._sections = self._sections | {"earlier": mark["earlier"]}
         self._reader.write(mark["epoch"])
 
     def go_before_latest(self, mark: Mark, count: int, *, is_resized: bool) -> None:
