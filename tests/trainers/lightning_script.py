@@ -1,7 +1,9 @@
 """``lightning_script.py OPTION...`` is an unedited script, whose files depend on all that it keeps."""
 
+import itertools
 import json
 import os
+import random
 import sys
 from pathlib import Path
 
@@ -34,6 +36,16 @@ class Stream(IterableDataset):
         return (rows[index] for index in range(int(os.environ["RANK"]), 32, 2))
 
 
+class EndlessLoader:
+    """Each epoch takes the next batches, of which it drops some at random."""
+
+    def __init__(self):
+        self.batches = itertools.cycle(DataLoader(make_rows(26), 2))
+
+    def __iter__(self):
+        yield from itertools.islice((each for each in self.batches if random.random() < 0.7), 8)
+
+
 class Model(pl.LightningModule):
     def __init__(self, width=8):
         super().__init__()
@@ -44,11 +56,14 @@ class Model(pl.LightningModule):
         self.head = nn.Linear(width, 1)
         self.mean = MeanMetric()
         self.losses = []
+        self.val_losses = []
 
     def compute_loss(self, batch):
         return (self.head(self.dropout(self.norm(self.base(batch[1])))) - batch[2]).square().mean()
 
     def train_dataloader(self):
+        if "endless" in options:
+            return EndlessLoader()
         if "stream" in options:
             return DataLoader(Stream(), 2)
         rows = make_rows(27 + self.current_epoch % 2 if "reload" in options else 27)
@@ -77,7 +92,19 @@ class Model(pl.LightningModule):
         self.losses.clear()
 
     def validation_step(self, batch):
-        self.log("val_loss", self.compute_loss(batch), sync_dist="unsynced" not in options)
+        loss = self.compute_loss(batch)
+        if "late" in options:
+            self.val_losses.append(loss)
+        else:
+            self.log("val_loss", loss, sync_dist="unsynced" not in options)
+        if "plateau" in options:  # It improves only on rank 0.
+            self.log("rank_score", float(self.global_rank or -self.current_epoch))
+
+    def on_validation_epoch_end(self):
+        if "late" in options:
+            loss = torch.stack(self.val_losses).mean()
+            self.log("val_loss", loss if "unsynced" in options else self.all_gather(loss).mean())
+            self.val_losses.clear()
 
     def test_step(self, batch):
         self.log("test_loss", self.compute_loss(batch), sync_dist=True)
@@ -87,7 +114,11 @@ class Model(pl.LightningModule):
         optimizer = torch.optim.AdamW(trained.parameters(), 0.02)
         if "swa" in options:
             return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.9)]
-        steps = 16 if "stream" in options else self.trainer.estimated_stepping_batches
+        if "plateau" in options:
+            patience = 0 if "impatient" in options else 99
+            self.plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=patience)
+            return [optimizer], [{"scheduler": self.plateau, "monitor": "rank_score"}]
+        steps = 16 if {"stream", "endless"} & options else self.trainer.estimated_stepping_batches
         steps *= self.trainer.world_size if "sized" in options else 1
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (steps + 1))
         return [optimizer], [{"scheduler": schedule, "interval": "step"}] * (
@@ -194,5 +225,7 @@ if __name__ == "__main__":
         reach("ending", count_steps())
         steps_before += trainer.global_step
     kept = {"draws": notes.draws, "events": notes.events, "scores": scores}
+    if "plateau" in options:
+        kept["plateau"] = model.plateau.state_dict()
     Path(f"out/notes-{trainer.global_rank}.json").write_text(json.dumps(kept))
     trainer.strategy.barrier()

@@ -2,14 +2,14 @@
 
 Its batches follow from readings at four times: before the loader was last made anew, at the epoch's start,
 before the latest batch, and at the mark itself. The latest batch is read again, and compared with its digest.
-If the loader holds an iterator, whose position cannot be stored, the earlier epochs are read again too.
+A stream that holds an iterator goes on where the last epoch has left it, so its earlier epochs are read too.
 """
 
 from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from torch.utils._pytree import tree_leaves
@@ -20,7 +20,7 @@ from shoal.integrations.shared.attributes import patching
 from shoal.trainers.first_step import Digest, digest_batch
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark
-from shoal.trainers.objects import Root
+from shoal.trainers.objects import Root, ScriptObjects
 from shoal.trainers.readings import DataReader, SkipOnce, make_dataset_root, set_batch_sampler
 
 
@@ -70,14 +70,19 @@ class TrainingData:
 
     def begin_epoch(self) -> None:
         earlier, last = self._sections["earlier"], self._sections["epoch"]
-        if last and any(map(_holds_iterator, self._loop._combined_loader.flattened)):
+        if last and any(map(self._holds_iterator, self._loop._combined_loader.flattened)):
             earlier = earlier | {len(earlier): (last, self._count)}
-        self._sections = self._sections | {
-            "earlier": earlier,
-            "epoch": self._reader.read(),
-            "fetch": {},
-        }
+        sections = {"earlier": earlier, "epoch": self._reader.read(), "fetch": {}}
+        self._sections = self._sections | sections
         self._count = 0
+
+    def _holds_iterator(self, stream: Any) -> bool:
+        if isinstance(stream, DataLoader):  # Its processes read copies.
+            if stream.num_workers or not isinstance(stream.dataset, IterableDataset):
+                return False
+            stream = stream.dataset
+        objects = ScriptObjects({"stream": Root(stream)}, self._packages, skipped=(DataLoader,))
+        return any(isinstance(each, Iterator) for each in objects.by_path.values())
 
     def begin_batch(self) -> None:
         self._sections = self._sections | {"fetch": self._reader.read()}
@@ -102,7 +107,7 @@ class TrainingData:
         fetcher = self._loop._data_fetcher
         for number, (reading, count) in mark["earlier"].items():
             self._reader.write(reading)
-            if number:  # The set-up has made the first epoch's iterator.
+            if number:  # The set-up has begun the first.
                 iter(fetcher)
             for _ in range(count):
                 next(fetcher, None)
@@ -158,18 +163,6 @@ class TrainingData:
             return False
         iterators[0] = _start_at(loader, count)
         return True
-
-
-def _holds_iterator(source: Any, outer: frozenset[int] = frozenset()) -> bool:
-    """Whether an epoch may go on where the last one has ended, as GluonTS's slices of an endless stream do."""
-    if isinstance(source, DataLoader):
-        is_local_stream = isinstance(source.dataset, IterableDataset) and not source.num_workers
-        return is_local_stream and _holds_iterator(source.dataset, outer)
-    if isinstance(source, Iterator):
-        return True
-    parts = getattr(source, "__dict__", {}).values()
-    inner = (part for part in parts if isinstance(part, Iterable) and id(part) not in outer)
-    return any(_holds_iterator(part, outer | {id(source)}) for part in inner)
 
 
 def _start_at(loader: Any, skipped: int) -> Iterator[Any]:

@@ -33,7 +33,12 @@ from shoal.trainers.lightning import plan as plans
 from shoal.trainers.lightning import state as states
 from shoal.trainers.lightning.data import TrainingData
 from shoal.trainers.lightning.files import TrainerFiles
-from shoal.trainers.lightning.means import LoggedResults, explain_rank_scores, keeping_totals
+from shoal.trainers.lightning.means import (
+    LoggedResults,
+    explain_rank_scores,
+    keeping_totals,
+    list_gathered_scores,
+)
 from shoal.trainers.lightning.resizing import FirstSizeSteps, shift_counters
 from shoal.trainers.logs import locate_records
 from shoal.trainers.marks import Mark
@@ -46,6 +51,7 @@ from shoal.trainers.training import RestartedTraining, open_training, wrap
 _MAX_OUTPUT_BYTES = 1 << 20
 _SIZE_SETTINGS = ("accumulate_grad_batches", "val_check_batch")
 _OWN_DIRECTORIES = "(Experiment logs|Checkpoint) directory .* exists and is not empty"
+_RATES = "learning rates"
 _OTHER_ACCUMULATION = "A callback changes the accumulation."
 _OTHER_SCHEDULE = "The script computes its schedule from the world size."
 
@@ -105,6 +111,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._data: TrainingData | None = None
         self._objects: ScriptObjects
         self._results: LoggedResults
+        self._gathered: list[str] = saved.point.common["gathered"] if saved else []
         self._first_steps: FirstSizeSteps | None = None
         if size != plan.size:
             self._first_steps = FirstSizeSteps(trainer, plan, size, run.peers.rank, stack)
@@ -173,6 +180,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._wrap(trainer.strategy, "backward", self._backward)
         self._wrap(trainer.precision_plugin, "_after_closure", self._await_update)
         self._wrap(trainer.strategy, "optimizer_step", self._update)
+        self._wrap(self._loop.val_loop, "on_run_end", self._end_validation)
         self._wrap(fit_loop, "on_run_end", self._finish)
         return run_stage()
 
@@ -210,7 +218,7 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _check_size(self) -> None:
         trainer, plan = self._trainer, self._plan
-        reason = plans.explain_fixed_size(trainer) or explain_rank_scores(trainer)
+        reason = plans.explain_fixed_size(trainer) or explain_rank_scores(trainer, self._gathered)
         if self._is_sharded:
             reason = "The optimizer divides its state among the ranks."
         schedule = plans.sample_schedule(trainer)
@@ -263,12 +271,24 @@ class Training(RestartedTraining[plans.Plan]):
                 self._recovery.save(is_on_all_disks=True)
                 self._refuse_size(_OTHER_ACCUMULATION)
             self._keep_size(_OTHER_ACCUMULATION)
-        if reason := not plan.size_reason and explain_rank_scores(trainer):
+        if reason := not plan.size_reason and explain_rank_scores(trainer, self._gathered):
             self._keep_size(reason)
         self._is_between_steps = False
-        self._reach(Place.START, self._exchange())
+        marks = self._exchange()
+        self._warn_of_other_rates(marks)
+        self._reach(Place.START, marks)
         if self._recovery.start_step():
             self._files.note_checkpoint()
+
+    def _warn_of_other_rates(self, marks: list[Mark]) -> None:
+        rates = list(dict.fromkeys(mark["schedule"]["rates"] for mark in marks))
+        if len(rates) > 1 and _RATES not in self._plan.said:
+            self._plan.said += (_RATES,)
+            self._warn(
+                f"The ranks have different learning rates, {rates[0]} and {rates[1]}, so their "
+                "weights drift apart, as under torchrun. A restart gives all of them one rank's "
+                "weights and rates. If a scheduler monitors a metric, log that with sync_dist=True."
+            )
 
     def _note_batch(self, convert: Callable[[Any], Any], batch: Any) -> Any:
         if self._trainer.training and self._data is not None:
@@ -323,6 +343,12 @@ class Training(RestartedTraining[plans.Plan]):
         self._until_update.close()
         return result
 
+    def _end_validation(self, end: Callable[[], Any]) -> Any:
+        outputs = end()
+        if self._peers.size > 1:
+            self._gathered = list_gathered_scores(self._trainer, self._peers)
+        return outputs
+
     def _finish(self, end: Callable[[], None]) -> None:
         """What follows may replace the weights, and the script's ending has no marks."""
         self._reach(Place.FINISH, self._exchange())
@@ -341,6 +367,7 @@ class Training(RestartedTraining[plans.Plan]):
             {
                 "attributes": self._attributes.scan(),
                 "results": self._results.read(),
+                "schedule": states.read_schedule(self._trainer, self._objects),
                 "ddp": {"sends_buffers": sends_buffers},
                 "files": self._files.state(),
                 "update": update or {},
@@ -353,6 +380,7 @@ class Training(RestartedTraining[plans.Plan]):
         common = {
             "plan": dict(vars(self._plan)),
             "settings": states.read_settings(trainer, self._package, self._objects),
+            "gathered": self._gathered,
             "epoch_steps": math.ceil((self._loop.batch_idx + 1) / trainer.accumulate_grad_batches),
         }
         point = Point(place, self._count_steps() + (place is Place.UPDATE), marks, common)
@@ -466,6 +494,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._results.write([each["results"] for each in point.marks], peers.rank, peers.size)
         if has_settings:
             states.write_settings(trainer, self._package, self._objects, point.common["settings"])
+            states.write_schedule(trainer, self._objects, mark["schedule"])
         write_gradients(trainer.lightning_module, tensors)
         if (sends_buffers := mark["ddp"]["sends_buffers"]) is not None:
             trainer.strategy.model.require_forward_param_sync = sends_buffers
