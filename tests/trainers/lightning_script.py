@@ -1,5 +1,6 @@
 """``lightning_script.py OPTION...`` is an unedited script, whose files depend on all that it keeps."""
 
+import copy
 import itertools
 import json
 import os
@@ -218,6 +219,8 @@ if __name__ == "__main__":
     scores = []
     for name in ["first", "second"] if "twice" in options else ["only"]:
         trainer = make_trainer(name, 2 if "twice" in options else epochs)
+        if "copied" in options:
+            trainer = copy.deepcopy(trainer)
         trainer.fit(model, val_dataloaders=DataLoader(make_rows(8), 2), ckpt_path=start)
         torch.save(model.state_dict(), f"out/{name}-{trainer.global_rank}.pt")
         best = None if "prune" in options else "best"

@@ -60,3 +60,13 @@ def test_a_stream_that_goes_on_over_the_epochs_keeps_its_position(run, tmp_path)
     job = Job(run, tmp_path, "endless")
     job.launch("kill 0 on_after_backward 6", "kill 1 on_train_batch_end 14")
     job.assert_is_undisturbed()
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_a_copy_of_a_trainer_for_one_device_trains_on_all_workers(run, tmp_path):
+    """RecTools trains with a deep copy."""
+    job = Job(run, tmp_path, "steady single copied", workers=0)
+    run("ddp", "--run-dir", "run", "--workers", "2", job.script, "steady")
+    job.launch("kill 0 on_train_batch_end 6")
+    job.assert_has_same_steps()

@@ -5,15 +5,14 @@ from __future__ import annotations
 import inspect
 import itertools
 import os
-import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from shoal._support.worker_env import worker_env
 
-# The arguments of the trainers that have chosen one device, since only `fit` makes them distributed.
-_single_device = weakref.WeakKeyDictionary[Any, dict[str, Any]]()
+# A trainer that has chosen one device keeps its arguments until `fit`, and so does a copy of it.
+_OPTIONS = "single_device_options"
 
 
 def _count_workers() -> int:
@@ -37,7 +36,8 @@ def note_creation(trainer: Any, options: dict[str, Any]) -> None:
     if hasattr(trainer.strategy, "num_processes"):
         _list_workers(trainer.strategy)
     elif options.get("strategy", "auto") == "auto":
-        _single_device[trainer] = options
+        names = inspect.signature(type(trainer._accelerator_connector)).parameters
+        setattr(trainer, _OPTIONS, {name: options[name] for name in names if name in options})
 
 
 def _list_workers(strategy: Any) -> None:
@@ -54,14 +54,13 @@ def _list_workers(strategy: Any) -> None:
 @contextmanager
 def training_on_workers(trainer: Any) -> Iterator[None]:
     """Give DDP to a ``Trainer`` for one device, if the run has several. It still evaluates whole data sets."""
-    options = _single_device.get(trainer)
+    options = getattr(trainer, _OPTIONS, None)
     if options is None or (worker_env.first_size or _count_workers()) == 1:
         yield
         return
     if not hasattr(trainer.strategy, "num_processes"):
         kind = type(trainer._accelerator_connector)
-        own = {n: options[n] for n in inspect.signature(kind).parameters if n in options}
-        trainer._accelerator_connector = kind(**own | {"strategy": "ddp", "devices": "auto"})
+        trainer._accelerator_connector = kind(**options | {"strategy": "ddp", "devices": "auto"})
         _list_workers(trainer.strategy)
     connector = trainer._accelerator_connector
     connector.use_distributed_sampler = options.get("use_distributed_sampler", True)
