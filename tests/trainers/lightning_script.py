@@ -22,12 +22,24 @@ is_random = "steady" not in options
 
 def make_rows(count):
     x = torch.randn(count, 4, generator=torch.Generator().manual_seed(count))
-    return Rows(torch.arange(count), x, x.sum(1, keepdim=True))
+    rows = Rows(torch.arange(count), x, x.sum(1, keepdim=True))
+    rows.transforms = [Scale()] * ("transform" in options)
+    return rows
+
+
+class Scale:
+    def __init__(self):
+        self.generator = random.Random(0)
+
+    def __call__(self, x):
+        return x * self.generator.uniform(0.9, 1.1)
 
 
 class Rows(TensorDataset):
     def __getitem__(self, index):
         number, x, y = super().__getitem__(index)
+        for transform in self.transforms:
+            x = transform(x)
         return number, x + 0.1 * torch.randn(4) if "noise" in options else x, y
 
 

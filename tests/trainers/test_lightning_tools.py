@@ -1,5 +1,7 @@
 """What public tools on top of Lightning do, each as an option of the small script."""
 
+from decimal import DecimalTuple
+
 import pytest
 from lightning.fabric.utilities import AttributeDict
 
@@ -10,13 +12,14 @@ pytestmark = pytest.mark.timeout(400)
 LIBRARIES = ["lightning.pytorch"]
 
 
-def test_a_librarys_own_kind_of_dict_travels():
-    """A data module makes one when a checkpoint first reads its ``hparams``, as in Darts."""
+@pytest.mark.parametrize("value", [AttributeDict(width=8), DecimalTuple(0, (1,), 0)])
+def test_a_librarys_own_kind_of_dict_or_tuple_travels(value):
+    """A data module makes such a dict for its ``hparams``, and Kornia keeps a named tuple."""
     old = start()
-    old.notes.best = AttributeDict(width=8)
+    old.notes.best = value
     new, left = restart(old)
     assert left == {}
-    assert new.notes.best.width == 8
+    assert new.notes.best == value and type(new.notes.best) is type(value)
 
 
 @pytest.mark.processes
@@ -70,3 +73,12 @@ def test_a_copy_of_a_trainer_for_one_device_trains_on_all_workers(run, tmp_path)
     run("ddp", "--run-dir", "run", "--workers", "2", job.script, "steady")
     job.launch("kill 0 on_train_batch_end 6")
     job.assert_has_same_steps()
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_the_generators_in_a_data_sets_parts_travel(run, tmp_path):
+    """CAREamics has one in each transform. The validation's data set has one too."""
+    job = Job(run, tmp_path, "transform")
+    job.launch("kill 0 on_after_backward 6", "kill 1 on_validation_batch_end 12")
+    job.assert_is_undisturbed()

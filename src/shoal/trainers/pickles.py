@@ -171,8 +171,8 @@ class _Pickler(pickle.Pickler):
             return NotImplemented
         kind = type(obj)
         is_value = is_constructor(kind) or kind.__module__.partition(".")[0] in _VALUE_PACKAGES
-        is_entered = isinstance(obj, dict | list) or self._objects.may_enter(kind)
-        if is_value or (is_entered and may_create(kind)):
+        is_plain_container = isinstance(obj, dict | list | tuple) and may_call(kind)
+        if is_value or is_plain_container or (self._objects.may_enter(kind) and may_create(kind)):
             return NotImplemented
         raise Unstorable(obj)
 

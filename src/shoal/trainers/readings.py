@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Collection, Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.utils.data import Dataset
 
 from shoal._support.generators import GENERATORS
 from shoal.trainers.attributes import Attributes
@@ -22,7 +24,11 @@ class DataReader:
     def __init__(
         self, roots: Mapping[str, Root], packages: Collection[str], device: torch.device
     ) -> None:
-        self._attributes = Attributes(ScriptObjects(roots, packages))
+        # A data set's parts stay with their process, but their generators decide its samples.
+        whole = {name: Root(root.value) for name, root in roots.items()}
+        found = ScriptObjects(whole, packages, entered=(Dataset,)).generators
+        generators = SimpleNamespace(**{path: each for path, (_, each) in found.items()})
+        self._attributes = Attributes(ScriptObjects({**roots, "inner": Root(generators)}, packages))
         self._device = device
 
     def read(self) -> Reading:

@@ -25,7 +25,7 @@ from shoal.trainers.readings import DataReader, SkipOnce, make_dataset_root, set
 
 
 class TrainingData:
-    """The training loaders of one rank."""
+    """The training loaders of one rank. The validation's only need their attributes."""
 
     def __init__(self, trainer: Any, packages: Collection[str]) -> None:
         self._loop = trainer.fit_loop
@@ -38,7 +38,9 @@ class TrainingData:
 
     def _create_reader(self) -> DataReader:
         roots: dict[str, Root] = {}
-        for number, loader in enumerate(self._loop._combined_loader.flattened):
+        combined = self._loop._combined_loader, self._loop.epoch_loop.val_loop._combined_loader
+        loaders = (loader for each in combined if each is not None for loader in each.flattened)
+        for number, loader in enumerate(loaders):
             batches = getattr(loader, "batch_sampler", None)
             sampler = getattr(loader if batches is None else batches, "sampler", None)
             # Lightning's DistributedSamplerWrapper holds the script's.
