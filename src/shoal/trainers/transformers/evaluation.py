@@ -93,7 +93,7 @@ def _evaluate(
     (order,) = broadcast_object_list([list(whole)])
     if getattr(whole, "drop_last", False):
         del order[len(order) - len(order) % first_size :]
-    listed = _ListedBatches(order, whole.batch_size)
+    listed: Any = _ListedBatches(order, whole.batch_size)
     begin = dataloader.begin
 
     def begin_with_remainder() -> None:
@@ -109,9 +109,7 @@ def _evaluate(
         return loop(dataloader, *args, **kwargs)
 
 
-def _make_counter(
-    trainer: Any, loader: Any, listed: _ListedBatches, first_size: int
-) -> Callable[..., Any]:
+def _make_counter(trainer: Any, loader: Any, listed: Any, first_size: int) -> Callable[..., Any]:
     """Return what gives each of this rank's batches the labels of its round at the first size."""
     count, args = trainer._get_num_items_in_batch, trainer.args
     numbers = itertools.count(args.process_index, args.world_size)
