@@ -74,7 +74,8 @@ def configure(tmp_path):
         ({"adapt": "transformers", "global_batch": 8}, False),
         ({"adapt": "transformers", "sync": "diloco"}, False),
         ({"adapt": "transformers", "is_trial": True}, False),
-        ({"adapt": "lightning"}, False),
+        ({"adapt": "lightning"}, True),
+        ({"adapt": "lightning", "sync": "diloco"}, False),
     ],
 )
 def test_an_option_that_changes_the_training_takes_the_elastic_adapter(

@@ -3,6 +3,7 @@
 import json
 import re
 from collections import defaultdict
+from pathlib import Path
 
 from tests.whole_result.comparison import compare_exactly
 
@@ -13,19 +14,20 @@ class ScriptJob:
     framework: str
     script: str
 
-    def __init__(self, run, directory, options="", workers=2):
+    def __init__(self, run, directory, options="", workers=2, script=None):
         self._run = run
-        self._script = self.script, *options.split()
+        self._path = str(Path(__file__).with_name(script)) if script else self.script
+        self.arguments = options.split()
         self.reference, self.directory = directory / "ddp", directory / "job"
         self.directory.mkdir()
         if workers:
-            run("ddp", "--run-dir", "run", "--workers", str(workers), *self._script)
+            run("ddp", "--run-dir", "run", "--workers", str(workers), self._path, *self.arguments)
 
     def launch(self, *plan, workers="2", options=(), **expected):
         (self.directory / ".plan").write_text("\n".join(plan))
         resume = ["--resume"] if (self.directory / "run").exists() else []
         start = "--adapt", self.framework, "--run-dir", "run", "--workers", workers, *options
-        output = self._run("job", *resume, *start, *self._script, **expected)
+        output = self._run("job", *resume, *start, self._path, *self.arguments, **expected)
         assert all((self.directory / f".done {line}").exists() for line in plan), output
         return output
 

@@ -8,12 +8,19 @@ import random
 import sys
 from pathlib import Path
 
+import numpy as np
 import torch
 from events import reach
 from lightning import pytorch as pl
 from lightning.pytorch import callbacks, loggers
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset, WeightedRandomSampler
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+    Subset,
+    TensorDataset,
+    WeightedRandomSampler,
+)
 from torchmetrics import MeanMetric
 
 options = set(sys.argv[1:])
@@ -67,6 +74,8 @@ class Model(pl.LightningModule):
         self.norm = nn.BatchNorm1d(width) if is_random else nn.Identity()
         self.dropout = nn.Dropout(0.2 * is_random)
         self.head = nn.Linear(width, 1)
+        if "teacher" in options:
+            self.register_buffer("teacher", torch.zeros(width, 4))
         self.mean = MeanMetric()
         self.losses = []
         self.val_losses = []
@@ -85,7 +94,10 @@ class Model(pl.LightningModule):
         )
         processes = {"num_workers": 1, "multiprocessing_context": "fork"}
         more = processes if "workers" in options else {}
-        return DataLoader(rows, 2, shuffle=sampler is None, sampler=sampler, **more)
+        if "curriculum" in options:
+            rows = self.rows = Subset(rows, list(range(27)))
+        batch = 1 if "shrinking" in options and self.current_epoch > 1 else 2
+        return DataLoader(rows, batch, shuffle=sampler is None, sampler=sampler, **more)
 
     def training_step(self, batch):
         rate = self.trainer.optimizers[0].param_groups[0]["lr"]
@@ -98,6 +110,14 @@ class Model(pl.LightningModule):
         self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
         self.log("mean", self.mean, on_step=False, on_epoch=True)
         return {"loss": loss, "first": batch[0][0]}
+
+    def on_train_epoch_start(self):
+        if "curriculum" in options:
+            self.rows.indices = [(index + self.current_epoch) % 20 for index in range(27)]
+
+    def on_train_batch_end(self, *_):
+        if "teacher" in options:
+            self.teacher.lerp_(self.base.weight.detach(), 0.1)
 
     def on_train_epoch_end(self):
         if is_random:
@@ -133,7 +153,8 @@ class Model(pl.LightningModule):
             return [optimizer], [{"scheduler": self.plateau, "monitor": "rank_score"}]
         steps = 16 if {"stream", "endless"} & options else self.trainer.estimated_stepping_batches
         steps *= self.trainer.world_size if "sized" in options else 1
-        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (steps + 1))
+        decay = np.cos if "numpy" in options else lambda share: 1 - share
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: decay(n / (steps + 1)))
         return [optimizer], [{"scheduler": schedule, "interval": "step"}] * (
             "unfreeze" not in options
         )
@@ -235,7 +256,7 @@ if __name__ == "__main__":
             trainer = copy.deepcopy(trainer)
         trainer.fit(model, val_dataloaders=DataLoader(make_rows(8), 2), ckpt_path=start)
         torch.save(model.state_dict(), f"out/{name}-{trainer.global_rank}.pt")
-        best = None if "prune" in options else "best"
+        best = None if {"prune", "numpy"} & options else "best"
         scores += trainer.test(model, DataLoader(make_rows(12), 3), best, verbose=False)
         reach("ending", count_steps())
         steps_before += trainer.global_step

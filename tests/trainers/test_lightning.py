@@ -67,6 +67,7 @@ def test_a_kill_in_each_hook_loses_no_finished_step_and_changes_no_file(run, tmp
     "options",
     [
         *("noise often bar", "noise workers", "workers", "stream", "weighted", "reload"),
+        *("weighted workers", "numpy", "curriculum"),
         *("swa", "average", "prune", "unfreeze", "twice"),
     ],
 )
@@ -92,7 +93,10 @@ def test_manual_optimization_keeps_its_size_and_the_gradients_that_it_carries(ru
     job.assert_is_undisturbed()
 
 
-@pytest.mark.parametrize("options", ["steady", "steady often", "steady weighted", "steady reload"])
+@pytest.mark.parametrize(
+    "options",
+    ["steady", "steady often", "steady weighted", "steady reload", "steady reload shrinking"],
+)
 @pytest.mark.ci_cases("steady")
 def test_each_step_has_the_same_samples_and_rate_at_other_sizes(run, tmp_path, options):
     job = Job(run, tmp_path, options)
@@ -111,7 +115,12 @@ def test_an_epochs_last_step_is_padded_without_weight(run, tmp_path):
 
 @pytest.mark.release_check
 @pytest.mark.parametrize(
-    ("option", "reason"), [("unsynced", "sync_dist=True"), ("sized", "from the world size")]
+    ("option", "reason"),
+    [
+        ("unsynced", "sync_dist=True"),
+        ("sized", "from the world size"),
+        ("teacher", "in every batch"),
+    ],
 )
 def test_a_run_that_another_size_would_change_keeps_its_own(run, tmp_path, option, reason):
     job = Job(run, tmp_path, option)
@@ -154,3 +163,31 @@ def test_a_finished_run_trains_on_with_more_epochs(run, tmp_path):
     assert list_resumed_steps(job.launch()) == [8]
     expected, actual = map(read_steps, (job.reference, job.directory))
     assert [actual[step][1] for step in range(16)] == [expected[step][1] for step in range(16)]
+
+
+def start_saving_job(run, tmp_path, options):
+    job = Job(run, tmp_path, options, workers=0, script="saving_script.py")
+    return job, lambda: [path.name for path in job.directory.glob("out/**/*.ckpt")]
+
+
+@pytest.mark.release_check
+def test_a_trackers_new_run_does_not_move_the_checkpoints(run, tmp_path):
+    job, list_saves = start_saving_job(run, tmp_path, "tracked 2")
+    job.launch("kill 0 training_step 3")
+    assert list_saves() == ["epoch=2-step=6.ckpt"]
+
+
+@pytest.mark.release_check
+def test_only_one_rank_may_remove_a_checkpoint(run, tmp_path):
+    job, list_saves = start_saving_job(run, tmp_path, "own 2")
+    job.launch()
+    assert list_saves() == ["own=2.0.ckpt"]
+
+
+@pytest.mark.release_check
+def test_an_early_stop_stays_until_the_command_changes(run, tmp_path):
+    job, _ = start_saving_job(run, tmp_path, "tracked 1")
+    for patience, steps in (("1", "4"), ("1", "4"), ("3", "8")):
+        job.arguments = "tracked", patience
+        job.launch()
+        assert (job.directory / "steps.json").read_text() == steps

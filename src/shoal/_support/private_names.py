@@ -280,17 +280,20 @@ _RESTARTED_LIGHTNING = PrivateNames(
         "loggers:TensorBoardLogger": "_experiment _root_dir _version",
         "loops.evaluation_loop:_EvaluationLoop": "_last_val_dl_reload_epoch _max_batches _results",
         "loops.fit_loop:_FitLoop": "_combined_loader _combined_loader_states_to_load _data_fetcher "
-        "_last_train_dl_reload_epoch _should_accumulate",
+        "_last_train_dl_reload_epoch _last_val_time _should_accumulate _train_start_time",
         "loops.optimization.automatic:_AutomaticOptimization": "_skip_backward _training_step",
         "loops.progress:": "_BaseProgress",
         "loops.training_epoch_loop:_TrainingEpochLoop": "_results _should_check_val_fx _warning_cache",
         "plugins:Precision": "_after_closure",
+        "strategies:DDPStrategy": "_start_method",
         "strategies:Strategy": "_configure_launcher _optimizers",
+        "trainer.call:": "_call_callback_hooks",
         "trainer:Trainer": "_accelerator_connector _checkpoint_connector _data_connector "
         "_logger_connector _run _run_stage _signal_connector",
         "trainer.connectors.callback_connector:_CallbackConnector": "_default_root_dir",
         "trainer.connectors.checkpoint_connector:_CheckpointConnector": "_ckpt_path",
         "trainer.connectors.logger_connector.result:": "_Metadata _Sync",
+        "trainer.connectors.logger_connector.result:_Sync": "_should",
         "trainer.connectors.logger_connector.result:_ResultMetric": "_computed _forward_cache",
     },
 )
@@ -385,6 +388,7 @@ UNCHECKED = {
     "Without it, only an import in another thread is taken as finished.": "_initializing",
     "Without it, Python warns that a signal has ended its resource tracker.": "_IGNORED_SIGNALS",
     "Older versions of transformers lack it, and then need no substitute.": "_initial_global_step",
+    "Without it, a restart reads the batches that it would have skipped.": "_sampler_iter",
     "It is a convention of samplers, and of no one library.": "_epoch",
 }
 """The other names, by the reason why they need no check."""

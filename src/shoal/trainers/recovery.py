@@ -47,7 +47,7 @@ from shoal.trainers.checkpoints import Order, TrainerCheckpoints
 from shoal.trainers.interrupts import Interrupts
 from shoal.trainers.marks import Mark, MarkExchange
 from shoal.trainers.peers import Peers
-from shoal.trainers.tensors import Reading, TensorReader
+from shoal.trainers.tensors import TensorReader, TensorValues
 
 _log = logging.getLogger(__name__)
 
@@ -118,7 +118,7 @@ class _Reached(NamedTuple):
 
     point: Point
     shared: Mapping[str, Tensor]
-    sampled: Reading
+    sampled: TensorValues
     gradients: Mapping[str, Tensor]
     gradient_versions: dict[str, int]
 

@@ -21,7 +21,7 @@ class TensorReader:
         self._places: list[int] | None = None  # the addresses that the views refer to
         self._views: dict[torch.device, dict[str, Tensor]] = {}
 
-    def read(self, tensors: Mapping[str, Tensor]) -> Reading:
+    def read(self, tensors: Mapping[str, Tensor]) -> TensorValues:
         """Copy the values. They stay on their device, so the host does not wait for it."""
         places = list(map(Tensor.data_ptr, tensors.values()))
         if places != self._places:
@@ -30,7 +30,9 @@ class TensorReader:
                 self._views.setdefault(tensor.device, {})[name] = self._view(tensor)
             are_views = self._is_sample or all(map(Tensor.is_contiguous, tensors.values()))
             self._places = places if are_views else None
-        return Reading([(views, torch.cat(list(views.values()))) for views in self._views.values()])
+        return TensorValues(
+            [(views, torch.cat(list(views.values()))) for views in self._views.values()]
+        )
 
     def _view(self, tensor: Tensor) -> Tensor:
         tensor = Tensor.as_subclass(tensor.detach(), Tensor)
@@ -44,7 +46,7 @@ class TensorReader:
         return byte_view(tensor.view(-1)[middle : middle + _SAMPLED_VALUES])
 
 
-class Reading:
+class TensorValues:
     """The values of some tensors at one time."""
 
     def __init__(self, parts: list[tuple[dict[str, Tensor], Tensor]]) -> None:

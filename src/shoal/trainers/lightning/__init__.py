@@ -53,15 +53,15 @@ def _wrap_trainer(package: Any, *, restarts: bool) -> None:
         devices.note_creation(trainer, options)
 
     @functools.wraps(fit)
-    def fit_on_workers(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    def fit_on_workers(trainer: Any, model: Any, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as stack:
             if not is_elastic():
-                stack.enter_context(devices.training_on_workers(trainer))
+                stack.enter_context(devices.training_on_workers(trainer, model))
             if restarts and not is_elastic():
                 # By name, because the launcher imports this module, and that one imports torch.
                 training = importlib.import_module(f"{__name__}.training")
                 stack.enter_context(training.restarting(trainer, package))
-            return fit(trainer, *args, **kwargs)
+            return fit(trainer, model, *args, **kwargs)
 
     _TRAINER.set(package.Trainer, "__init__", create_on_workers)
     _TRAINER.set(package.Trainer, "fit", fit_on_workers)

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
 from shoal._support.tensors import is_dense
 from shoal.integrations.shared.attributes import patching
@@ -23,6 +23,8 @@ from shoal.trainers.marks import Mark
 from shoal.trainers.objects import Root, ScriptObjects
 from shoal.trainers.readings import DataReader, SkipOnce, make_dataset_root, set_batch_sampler
 
+_SECTIONS = ("reload", "earlier", "epoch", "fetch", "left")
+
 
 class TrainingData:
     """The training loaders of one rank. The validation's only need their attributes."""
@@ -31,10 +33,11 @@ class TrainingData:
         self._loop = trainer.fit_loop
         self._packages = packages
         self._device = trainer.strategy.root_device
-        self._sections: Mark = {"reload": {}, "earlier": {}, "epoch": {}, "fetch": {}}
+        self._sections: Mark = {name: {} for name in _SECTIONS}
         self._count = 0  # The batches that this epoch has read.
         self._digest: Digest = {}
         self._reader = self._create_reader()
+        self._parts = self._read_parts()
 
     def _create_reader(self) -> DataReader:
         roots: dict[str, Root] = {}
@@ -46,7 +49,10 @@ class TrainingData:
             # Lightning's DistributedSamplerWrapper holds the script's.
             inner = getattr(getattr(sampler, "dataset", None), "_sampler", None)
             roots |= {
-                f"dataset {number}": make_dataset_root(getattr(loader, "dataset", None)),
+                **{
+                    f"dataset {number}.{index}": make_dataset_root(dataset)
+                    for index, dataset in enumerate(_list_datasets(loader))
+                },
                 f"collator {number}": Root(getattr(loader, "collate_fn", None)),
                 f"generator {number}": Root(loader, vars(loader).keys() - {"generator"})
                 if isinstance(loader, DataLoader)
@@ -56,6 +62,16 @@ class TrainingData:
                 f"inner sampler {number}": Root(inner),
             }
         return DataReader(roots, self._packages, self._device)
+
+    def _read_parts(self) -> dict[str, int]:
+        """Return the identities of the training sets' containers and objects, which no reading holds."""
+        loaders = self._loop._combined_loader.flattened
+        roots = (make_dataset_root(each) for loader in loaders for each in _list_datasets(loader))
+        return {
+            f"{type(root.value).__name__}.{name}": id(vars(root.value)[name])
+            for root in roots
+            for name in root.ignored
+        }
 
     def mark(self) -> Mark:
         fetched = self._loop._data_fetcher.fetched
@@ -67,14 +83,17 @@ class TrainingData:
         before, generators = self._loop._combined_loader, read_global_generators(self._device)
         setup_data()
         if self._loop._combined_loader is not before:
-            self._sections = self._sections | {"reload": generators, "earlier": {}, "epoch": {}}
-            self._reader = self._create_reader()
+            self._sections = {name: {} for name in _SECTIONS} | {"reload": generators}
+            self._reader, self._parts = self._create_reader(), self._read_parts()
 
     def begin_epoch(self) -> None:
         earlier, last = self._sections["earlier"], self._sections["epoch"]
         if last and any(map(self._holds_iterator, self._loop._combined_loader.flattened)):
             earlier = earlier | {len(earlier): (last, self._count)}
         sections = {"earlier": earlier, "epoch": self._reader.read(), "fetch": {}}
+        for name, identity in self._read_parts().items():
+            if self._parts.get(name, identity) != identity:
+                sections["left"] = {"the training set": f"training has replaced `{name}`"}
         self._sections = self._sections | sections
         self._count = 0
 
@@ -113,7 +132,7 @@ class TrainingData:
                 iter(fetcher)
             for _ in range(count):
                 next(fetcher, None)
-        self._sections = self._sections | {"earlier": mark["earlier"]}
+        self._sections = self._sections | {"earlier": mark["earlier"], "left": mark["left"]}
         self._reader.write(mark["epoch"])
 
     def go_before_latest(self, mark: Mark, count: int, *, is_resized: bool) -> None:
@@ -156,7 +175,9 @@ class TrainingData:
                 return False
             next(itertools.islice(iterators[0]._sampler_iter, count - 1, None))
             return True
-        if loader.batch_sampler is None:
+        # Any other would draw a new order for each iterator.
+        sampler = getattr(loader.batch_sampler, "sampler", None)
+        if type(sampler) not in (DistributedSampler, SequentialSampler):
             return False
         # The loader's processes may draw numbers for every sample.
         if expected is not None and not (
@@ -165,6 +186,16 @@ class TrainingData:
             return False
         iterators[0] = _start_at(loader, count)
         return True
+
+
+def _list_datasets(owner: Any) -> Iterator[Any]:
+    """Yield a loader's data set, and those within it, as in a ``Subset`` or a ``ConcatDataset``."""
+    attributes = getattr(owner, "__dict__", {})
+    inner = attributes.get("datasets")
+    for dataset in (attributes.get("dataset"), *(inner if isinstance(inner, list) else ())):
+        if dataset is not None:
+            yield dataset
+            yield from _list_datasets(dataset)
 
 
 def _start_at(loader: Any, skipped: int) -> Iterator[Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import itertools
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from contextlib import contextmanager
 from typing import Any
 
@@ -22,14 +22,23 @@ def _count_workers() -> int:
 def choose_options(options: dict[str, Any]) -> dict[str, Any]:
     """Replace numbers of devices and machines that the run does not have."""
     devices, nodes = options.get("devices", "auto"), options.get("num_nodes", 1)
-    count = int(devices) if str(devices).isdecimal() else 0  # A list, or all, stays as it is.
-    asks_for_several = count > 1 or nodes != 1
-    fits = count == int(os.environ["LOCAL_WORLD_SIZE"]) and count * nodes == _count_workers()
-    if fits or not asks_for_several:
+    strategy, local = options.get("strategy", "auto"), int(os.environ["LOCAL_WORLD_SIZE"])
+    count = _count_listed(devices)
+    number = int(devices) if str(devices).isdecimal() else 0
+    is_short = 0 < (count or number) < local
+    asks_for_several = number > 1 or nodes != 1 or (is_short and (count > 1 or strategy != "auto"))
+    if not asks_for_several or (number == local and number * nodes == _count_workers()):
         return options
-    strategy = options.get("strategy", "auto")
     chosen = {"strategy": "ddp" if strategy == "auto" else strategy, "num_nodes": 1}
-    return options | chosen | ({"devices": "auto"} if count else {})
+    # A list that has a device for each worker stays as it is.
+    return options | chosen | ({"devices": "auto"} if number or is_short else {})
+
+
+def _count_listed(devices: Any) -> int:
+    """Return the length of ``[0, 2]`` or ``"0,2"``, and 0 for a number or all."""
+    if isinstance(devices, str):
+        return len(devices.strip(",").split(",")) if "," in devices else 0
+    return len(devices) if isinstance(devices, Sized) else 0
 
 
 def note_creation(trainer: Any, options: dict[str, Any]) -> None:
@@ -52,7 +61,7 @@ def _list_workers(strategy: Any) -> None:
 
 
 @contextmanager
-def training_on_workers(trainer: Any) -> Iterator[None]:
+def training_on_workers(trainer: Any, module: Any) -> Iterator[None]:
     """Give DDP to a ``Trainer`` for one device, if the run has several. It still evaluates whole data sets."""
     options = getattr(trainer, _OPTIONS, None)
     if options is None or (worker_env.first_size or _count_workers()) == 1:
@@ -60,7 +69,10 @@ def training_on_workers(trainer: Any) -> Iterator[None]:
         return
     if not hasattr(trainer.strategy, "num_processes"):
         kind = type(trainer._accelerator_connector)
-        trainer._accelerator_connector = kind(**options | {"strategy": "ddp", "devices": "auto"})
+        # With manual optimization, a pass usually reaches only one optimizer's weights.
+        is_automatic = getattr(module, "automatic_optimization", True)
+        name = "ddp" if is_automatic else "ddp_find_unused_parameters_true"
+        trainer._accelerator_connector = kind(**options | {"strategy": name, "devices": "auto"})
         _list_workers(trainer.strategy)
     connector = trainer._accelerator_connector
     connector.use_distributed_sampler = options.get("use_distributed_sampler", True)

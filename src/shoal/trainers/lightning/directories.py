@@ -63,6 +63,17 @@ class TrainerDirectories:
                     setattr(saver, name, settings[name])
         self._outputs.add(self.list_all())
 
+    def has_command_of(self, first: dict[str, Any]) -> bool:
+        return self._outputs.has_command_of(first)
+
+    def follow_savers(self, first: dict[str, Any]) -> None:
+        """Call it after their set-up, which may have named a directory after a tracker's new run."""
+        for saver, settings in zip(self.savers, first["savers"], strict=False):
+            if self.has_command_of(first) and is_local(settings["dirpath"]):
+                directory = self.localize(settings["dirpath"], first)
+                if os.path.realpath(saver.dirpath) != os.path.realpath(directory):
+                    saver.dirpath = directory
+
     def _follow(self, own: Any, directory: str, first: dict[str, Any]) -> str | None:
         """Return the first start's directory, if it replaces this one's."""
         own, directory = _make_absolute(own), self._outputs.localize(directory, first)

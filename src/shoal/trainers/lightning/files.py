@@ -69,6 +69,7 @@ class TrainerFiles:
         self._directories_state = directories.state_dict()
         # The checkpoints that rank 0 has saved and not removed, under this machine's names.
         self._known = [self._localize(path) for path in (saved[0]["known"] if saved else ())]
+        self._removed: list[str] = []  # by rank 0, since the others have last removed their copies
 
     def _localize(self, path: str) -> str:
         assert self._saved is not None
@@ -79,7 +80,15 @@ class TrainerFiles:
         own = {"tables": list(map(tables.mark_table, self._tables)), "known": self._known}
         return {**self._files.state(), "directories": self._directories_state, **own}
 
+    def has_same_command(self) -> bool:
+        assert self._saved is not None
+        return self._directories.has_command_of(self._saved[0]["directories"])
+
     def watch_saves(self, stack: ExitStack) -> None:
+        """Call it when the callbacks are set up."""
+        if self._saved:
+            self._directories.follow_savers(self._saved[0]["directories"])
+        self._directories_state = self._directories.state_dict()
         strategy = self._trainer.strategy
         wrap(stack, strategy, "save_checkpoint", self._save)
         wrap(stack, strategy, "remove_checkpoint", self._remove)
@@ -117,6 +126,7 @@ class TrainerFiles:
 
     def finish(self, started_ns: int) -> None:
         """Give every machine the best and the last checkpoints, which the script may load. Collective."""
+        self._remove_copies()
         is_primary = self._peers.rank == 0 and not self._is_past
         if is_primary:
             download_remaining_files(find_saved_files())
@@ -131,7 +141,7 @@ class TrainerFiles:
     def close(self) -> None:
         self._files.logs.flush()
 
-    # Lightning's calls, which all ranks make
+    # Lightning's calls, which all ranks make. Only a removal is each rank's own decision.
 
     @contextmanager
     def _recording(self, path: Path) -> Iterator[None]:
@@ -150,6 +160,7 @@ class TrainerFiles:
     ) -> None:
         if not is_local(filepath):
             return save(checkpoint, filepath, *args, **kwargs)
+        self._remove_copies()
         with self._recording(Path(os.path.abspath(filepath))):
             save(checkpoint, filepath, *args, **kwargs)
             path = self._gather_path(filepath)
@@ -161,24 +172,37 @@ class TrainerFiles:
                 self._name_best()
 
     def _remove(self, remove: Callable[[Any], None], filepath: Any) -> None:
-        if not is_local(filepath):
+        if not is_local(filepath) or self._peers.rank:
             return remove(filepath)
-        with self._recording(Path(os.path.abspath(filepath))):
+        path = os.path.abspath(filepath)
+        with self._recording(Path(path)):
             remove(filepath)
-            path = self._gather_path(filepath)
-            if path in self._known and self._is_first_here:
-                Path(path).unlink(missing_ok=True)
+        self._removed.append(path)
         self._known = [each for each in self._known if each != path]
-        if self._peers.rank == 0 and worker_env.bucket_url:  # Another machine may have uploaded it.
+        if worker_env.bucket_url:  # Another machine may have uploaded it.
             bucket_files.delete_later([bucket_files.name_key(Path(path))])
 
+    def _remove_copies(self) -> None:
+        """Remove on all machines what rank 0 has removed. Collective."""
+        removed, origin = self._peers.gather((self._removed, self._directories_state))[0]
+        self._removed = []
+        for path in (self._directories.localize(each, origin) for each in removed):
+            if path in self._known and self._is_first_here:
+                with self._recording(Path(path)):
+                    Path(path).unlink(missing_ok=True)
+            self._known = [each for each in self._known if each != path]
+        if removed:  # Rank 0 may write one of these names again.
+            self._peers.gather(None)
+
     def _link(self, link: Callable[..., None], trainer: Any, filepath: str, linkpath: str) -> None:
+        self._remove_copies()
         with self._recording(Path(os.path.abspath(linkpath))):
             link(trainer, filepath, linkpath)
         self._known = sorted({*self._known, self._gather_path(linkpath)})
 
     def _exists(self, exists: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
         """An earlier rank 0 may have written it to another disk."""
+        self._remove_copies()
         return exists(filepath, trainer) | (self._gather_path(filepath) in self._known)
 
     # Copies

@@ -106,12 +106,14 @@ def _can_merge(metric: Metric) -> bool:
 
 
 def _list_unsynced_scores(trainer: Any) -> list[Any]:
-    """Return the validation's results that a decision rests on, and that Lightning does not reduce."""
+    """Return the epoch's results that a decision rests on, and that Lightning does not reduce."""
     deciders = (*trainer.callbacks, *trainer.lr_scheduler_configs)
-    monitored = [getattr(each, "monitor", None) for each in deciders]
-    results = trainer.fit_loop.epoch_loop.val_loop._results.values()
-    unsynced = (each for each in results if each.is_tensor and not each.meta.sync.should)
-    return [each.meta for each in unsynced if each.meta.name in monitored]
+    monitored = {getattr(each, "monitor", None) for each in deciders}
+    loop = trainer.fit_loop.epoch_loop
+    means = (each for each in loop._results.values() if each.meta.on_epoch)
+    results = (*loop.val_loop._results.values(), *means)
+    unsynced = (each.meta for each in results if each.is_tensor and not each.meta.sync.should)
+    return [each for each in unsynced if {each.name, f"{each.name}_epoch"} & monitored]
 
 
 def list_gathered_scores(trainer: Any, peers: Peers) -> list[str]:
@@ -124,7 +126,7 @@ def list_gathered_scores(trainer: Any, peers: Peers) -> list[str]:
 
 
 def explain_rank_scores(trainer: Any, gathered: list[str]) -> str:
-    """Return a reason to keep the size, if a decision rests on one rank's share of the validation."""
+    """Return a reason to keep the size, if a decision rests on one rank's share of the samples."""
     for score in _list_unsynced_scores(trainer):
         if score.name not in gathered:
             return (

@@ -6,8 +6,11 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
+from torch.nn import Parameter
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
+from shoal.trainers import tensors
+from shoal.trainers.objects import ScriptObjects
 from shoal.trainers.training import SizePlan
 
 _SAMPLED_STEPS = [2**power for power in range(21)]
@@ -48,7 +51,7 @@ def make_plan(trainer: Any, first_size: int, size: int, stored: dict[str, Any] |
 def find_distributed_sampler(loader: Any) -> Any:
     """Return the loader's, if it is torch's or Lightning's own under a plain ``BatchSampler``."""
     batches = getattr(loader, "batch_sampler", None)
-    batches = getattr(batches, "present", batches)
+    batches = getattr(batches, "replaced", batches)
     if not isinstance(loader, DataLoader) or type(batches) is not BatchSampler:
         return None
     kind = type(batches.sampler)
@@ -68,6 +71,17 @@ def explain_fixed_size(trainer: Any) -> str:
     if any(each.interval == "step" and each.frequency > 1 for each in trainer.lr_scheduler_configs):
         return "A scheduler's frequency counts one rank's batches."
     return ""
+
+
+def sample_trained(trainer: Any, objects: ScriptObjects) -> object:
+    """Return some values of all that only an update should change: rates, weights and their averages."""
+    found = {path: tensor for path, (_, tensor) in objects.tensors.items()}
+    weights = {path: each for path, each in found.items() if isinstance(each, Parameter)}
+    # BatchNorm's statistics are shaped like its vectors.
+    shapes = {weight.shape for weight in weights.values() if weight.dim() > 1}
+    copies = {path: each for path, each in found.items() if each.shape in shapes}
+    groups = (group for each in trainer.optimizers for group in getattr(each, "param_groups", ()))
+    return [str(group.get("lr")) for group in groups], tensors.sample(weights | copies)
 
 
 def sample_schedule(trainer: Any) -> list[str]:

@@ -27,18 +27,18 @@ class FirstSizeBatches:
     """One rank's share of the batches that the first size's ranks would get.
 
     A rank's last batch in a step is that of the same rank at the first size, because Lightning logs it.
-    A last step that the ranks cannot share equally is padded with batches that get no weight.
+    A last step that the ranks cannot share equally is padded with batches that add no gradient.
 
     Attributes:
-        present: The batch sampler for the present size, which this replaces.
+        replaced: The batch sampler for the present size.
         length: The batches of one rank of the first size. Until it is set, this gives rank 0's.
     """
 
-    def __init__(self, present: Any, plan: Plan, size: int, rank: int) -> None:
-        self.present = present
-        self.sampler = present.sampler
-        self.batch_size = plan.local_batch or present.batch_size
-        self.drop_last = present.drop_last
+    def __init__(self, replaced: Any, batch_size: int, plan: Plan, size: int, rank: int) -> None:
+        self.replaced = replaced
+        self.sampler = replaced.sampler
+        self.batch_size = batch_size
+        self.drop_last = replaced.drop_last
         self.length: int | None = None
         self._plan = plan
         self._size = size
@@ -101,13 +101,17 @@ class FirstSizeSteps:
         self._rank = rank
         self._stack = stack
         self._batches: FirstSizeBatches | None = None
+        self._set_up_batch = 0
         stack.enter_context(patching(trainer, accumulate_grad_batches=plan.accumulation))
         wrap(stack, trainer.strategy, "process_dataloader", self._replace_batches)
 
     def _replace_batches(self, process: Callable[[Any], Any], loader: Any) -> Any:
         if self._trainer.training and find_distributed_sampler(loader) is not None:
-            present = getattr(loader.batch_sampler, "present", loader.batch_sampler)
-            self._batches = FirstSizeBatches(present, self._plan, self._size, self._rank)
+            own, plan = getattr(loader.batch_sampler, "replaced", loader.batch_sampler), self._plan
+            # The script may divide its batch by the world size, and change it in a later loader.
+            self._set_up_batch = self._set_up_batch or own.batch_size
+            batch = own.batch_size * (plan.local_batch or self._set_up_batch) // self._set_up_batch
+            self._batches = FirstSizeBatches(own, batch, plan, self._size, self._rank)
             set_batch_sampler(loader, self._batches)
         return process(loader)
 

@@ -7,6 +7,7 @@ hooks, and loses the position in an epoch. So the loops' counters travel as attr
 from __future__ import annotations
 
 import importlib
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -15,11 +16,13 @@ from typing import Any
 
 import torch
 from torch.nn.utils.prune import BasePruningMethod
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Dataset
 
 from shoal._support import file_events
 from shoal.trainers import pickles
 from shoal.trainers.objects import (
+    ATOMS,
     MODEL,
     Root,
     ScriptObjects,
@@ -92,17 +95,18 @@ def find_objects(trainer: Any, package: Any) -> ScriptObjects:
 
 def read_settings(trainer: Any, package: Any, objects: ScriptObjects) -> dict[str, Any]:
     groups = [
-        [{n: v for n, v in group.items() if n not in _WEIGHT_LISTS} for group in groups]
-        for groups in map(_list_groups, trainer.optimizers)
+        [_select_storable(group, objects) for group in _list_groups(optimizer)]
+        for optimizer in trainer.optimizers
     ]
-    settings: dict[str, Any] = {
+    now = time.monotonic()
+    starts = (getattr(owner, name, None) for owner, name in _list_clocks(trainer, package))
+    return {
         "groups": list(map(len, groups)),
+        "rates": pickles.dump(tuple(groups), "", objects, ()).data,
         "precision": trainer.precision_plugin.state_dict(),
         "timers": [timer.state_dict() for timer in _list_timers(trainer, package)],
+        "clocks": [start and now - start for start in starts],
     }
-    with suppress(pickles.Unstorable):  # Then the optimizers' file decides.
-        settings["rates"] = pickles.dump(tuple(groups), "", objects, ()).data
-    return settings
 
 
 def write_settings(
@@ -112,11 +116,38 @@ def write_settings(
         trainer.precision_plugin.load_state_dict(settings["precision"])
     for timer, state in zip(_list_timers(trainer, package), settings["timers"], strict=False):
         timer.load_state_dict(state)
-    if "rates" in settings:
-        groups = pickles.load(settings["rates"], objects, {})
-        for optimizer, stored in zip(trainer.optimizers, groups, strict=True):
-            for group, values in zip(_list_groups(optimizer), stored, strict=False):
-                group.update(values)
+    for clock, seconds in zip(_list_clocks(trainer, package), settings["clocks"], strict=False):
+        if seconds is not None:
+            setattr(*clock, time.monotonic() - seconds)
+    groups = pickles.load(settings["rates"], objects, {})
+    for optimizer, stored in zip(trainer.optimizers, groups, strict=True):
+        for group, values in zip(_list_groups(optimizer), stored, strict=False):
+            group.update(values)
+
+
+def _select_storable(group: dict[str, Any], objects: ScriptObjects) -> dict[str, Any]:
+    """The others, such as a list from Hydra's configuration, stay the set-up's."""
+    values = {}
+    for name in (name for name in group if name not in _WEIGHT_LISTS):
+        with suppress(pickles.Unstorable):
+            if not _is_plain(group[name]):
+                pickles.dump((group[name],), "", objects, ())
+            values[name] = group[name]
+    return values
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether ``torch.load`` reads it without running code. It refuses NumPy's numbers."""
+    return type(value) in ATOMS or all(
+        type(leaf) in ATOMS or type(leaf) is torch.Tensor for leaf in tree_leaves(value)
+    )
+
+
+def _list_clocks(trainer: Any, package: Any) -> list[tuple[Any, str]]:
+    """Return the attributes that say when the last timed validation or save was."""
+    saver = package.callbacks.ModelCheckpoint
+    savers = (each for each in trainer.callbacks if isinstance(each, saver))
+    return [(trainer, "_last_val_time"), *((each, "_last_time_checked") for each in savers)]
 
 
 def _list_groups(optimizer: Any) -> list[dict[str, Any]]:
@@ -168,10 +199,18 @@ def _name_file(trainer: Any) -> str:
     return f"optimizers-{trainer.global_rank if has_sharded_optimizer(trainer) else 0}.pt"
 
 
+def _read_state(optimizer: Any) -> dict[str, Any]:
+    """The point's settings have the groups' other values."""
+    state = optimizer.state_dict()
+    groups = state.get("param_groups", ())
+    plain = [{name: value for name, value in group.items() if _is_plain(value)} for group in groups]
+    return state | {"param_groups": plain}
+
+
 def write_optimizers(trainer: Any, objects: ScriptObjects, directory: Path) -> None:
     stored = [
         {
-            "state": optimizer.state_dict(),
+            "state": _read_state(optimizer),
             "weights": [
                 [objects.paths.get(id(weight)) for weight in group["params"]]
                 for group in _list_groups(optimizer)
@@ -187,16 +226,16 @@ def load_optimizers(
     trainer: Any, objects: ScriptObjects, directory: Path, group_counts: list[int]
 ) -> None:
     """Load the first ``group_counts`` groups of each. Training may have added some, as to unfreeze layers."""
-    trainer.optimizers = (
-        trainer.optimizers
-    )  # Training may have replaced some, which need their wrappers.
+    # Training may have replaced some, which need their wrappers.
+    trainer.optimizers = trainer.optimizers
     with file_events.unobserved():
-        stored = torch.load(directory / _name_file(trainer), "cpu", weights_only=True)
+        # Mapped, a machine's ranks share one copy in its memory.
+        stored = torch.load(directory / _name_file(trainer), "cpu", weights_only=True, mmap=True)
     optimizers = map(_find_local, trainer.optimizers)
     for optimizer, each, count in zip(optimizers, stored, group_counts, strict=True):
         for paths in each["weights"][len(_list_groups(optimizer)) : count]:
             optimizer.add_param_group({"params": [objects.by_path[path] for path in paths]})
-        state = each["state"]
-        if len(each["weights"]) > count:  # A hook has added them after the point.
-            del state["param_groups"][count:]
-        optimizer.load_state_dict(state)
+        # A hook may have added further groups after the point.
+        pairs = zip(_list_groups(optimizer), each["state"]["param_groups"][:count], strict=False)
+        groups = [present | group for present, group in pairs]
+        optimizer.load_state_dict(each["state"] | {"param_groups": groups})

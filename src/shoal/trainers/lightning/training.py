@@ -49,10 +49,14 @@ from shoal.trainers.training import RestartedTraining, open_training, wrap
 
 # All ranks get what `training_step` has returned, in case its hooks have to run again.
 _MAX_OUTPUT_BYTES = 1 << 20
+_WATCH_EVERY_STEPS = 100
 _SIZE_SETTINGS = ("accumulate_grad_batches", "val_check_batch")
 _OWN_DIRECTORIES = "(Experiment logs|Checkpoint) directory .* exists and is not empty"
 _RATES = "learning rates"
 _OTHER_ACCUMULATION = "A callback changes the accumulation."
+_CHANGES_PER_BATCH = (
+    "The script changes weights or rates in every batch, and not only in an update."
+)
 _OTHER_SCHEDULE = "The script computes its schedule from the world size."
 
 
@@ -70,6 +74,9 @@ def restarting(trainer: Any, package: Any) -> Iterator[None]:
             f"shoal does not support {type(trainer.strategy).__name__} under --adapt. Use DDP with "
             "--replica-size, or omit --adapt and say with --resume-args how the script resumes."
         )
+
+    if getattr(trainer.strategy, "_start_method", "popen") != "popen":
+        raise UsageError('shoal starts the workers itself. Give the Trainer strategy="ddp".')
 
     def begin(stack: ExitStack, create_process_group: Callable[[], None]) -> None:
         create_process_group()
@@ -200,13 +207,13 @@ class Training(RestartedTraining[plans.Plan]):
             self._files.begin()
             self._reach(Place.BEGIN, self._recovery.exchange({"files": self._files.state()}))
             self._recovery.save(is_on_all_disks=True)
-        elif (
-            saved.point.place is Place.FINISH
-        ):  # The loop ends, unless the user has asked for more.
+        elif saved.point.place is Place.FINISH:
+            # The loop ends, unless the user has asked for more.
             self._load(saved.point)
             self._data.reload(self._find_mark(saved.point))
             self._files.begin()
             self._arrive(saved.point)
+            trainer.should_stop &= self._files.has_same_command()
         else:
             self._pending = saved.point
             return
@@ -257,12 +264,31 @@ class Training(RestartedTraining[plans.Plan]):
             self._begin_step()
         self._updates, steps = 0, self._trainer.global_step
         self._data.begin_batch()
-        advance(fetcher)
+        with self._watching_accumulation():
+            advance(fetcher)
         if self._trainer.global_step != steps:
             self._is_between_steps = True
-            self._is_first_step &= point is not None and point.place is Place.UPDATE
+            has_only_ended_a_step = point is not None and point.place is Place.UPDATE
+            self._is_first_step &= has_only_ended_a_step
             if not self._is_sharded:
                 self._reach(Place.END, self._exchange())
+
+    @contextmanager
+    def _watching_accumulation(self) -> Iterator[None]:
+        """What a batch changes without an update, another accumulation would change more or less often."""
+        trainer, is_resized = self._trainer, self._first_steps is not None
+        number = self._loop.batch_progress.current.ready + 1
+        accumulates = number % trainer.accumulate_grad_batches != 0
+        is_watched = self._is_first_step or trainer.global_step % _WATCH_EVERY_STEPS == 0
+        if self._plan.size_reason or not (accumulates and is_watched):
+            yield
+            return
+        steps, before = trainer.global_step, plans.sample_trained(trainer, self._objects)
+        yield
+        if steps == trainer.global_step and before != plans.sample_trained(trainer, self._objects):
+            if is_resized and self._is_first_step:  # The checkpoint is from before this step.
+                self._refuse_size(_CHANGES_PER_BATCH)
+            self._keep_size(_CHANGES_PER_BATCH)
 
     def _begin_step(self) -> None:
         trainer, plan = self._trainer, self._plan
@@ -310,9 +336,8 @@ class Training(RestartedTraining[plans.Plan]):
         run_hooks_and_clip(*args)
         self._updates += 1
         if self._updates == 1:
-            losses = [
-                float(loss.sum()) for loss in self._recovery.losses
-            ]  # This waits for the sums.
+            # This waits for the sums.
+            losses = [float(loss.sum()) for loss in self._recovery.losses]
             self._marks = self._exchange({"losses": losses, "outputs": self._dump_outputs()})
             self._begin_update(self._marks)
 
@@ -397,7 +422,7 @@ class Training(RestartedTraining[plans.Plan]):
         """Restore the point, with the optimizers. Return the objects that are left as they are."""
         assert self._saved is not None
         self._prepare_checks(point)
-        left = self._restore(point, has_settings=False)
+        left = self._restore(point, has_settings=False) | self._find_mark(point)["left"]
         self._say_left(left)
         counts = point.common["settings"]["groups"]
         states.load_optimizers(self._trainer, self._objects, self._saved.tree / FRAMEWORK, counts)
@@ -410,6 +435,8 @@ class Training(RestartedTraining[plans.Plan]):
         left = self._load(point)
         self._data.reload(self._find_mark(point))
         named = states.name_callbacks(trainer, self._package)
+        if self._find_mark(point)["left"]:  # Any of their hooks may have changed the data.
+            left |= dict.fromkeys([MODEL, *named], "")
         restored = [callback for name, callback in named.items() if name not in left]
         with ExitStack() as muted:
             others = [each for each in trainer.callbacks if not any(each is r for r in restored)]
