@@ -67,7 +67,7 @@ def test_a_kill_in_each_hook_loses_no_finished_step_and_changes_no_file(run, tmp
     "options",
     [
         *("noise often bar", "noise workers", "workers", "stream", "weighted", "reload"),
-        *("weighted workers", "numpy", "curriculum"),
+        *("weighted workers", "numpy"),
         *("swa", "average", "prune", "unfreeze", "twice"),
     ],
 )
@@ -81,6 +81,13 @@ def test_kills_and_a_stop_change_no_file(run, tmp_path, options):
     )
     job.launch(*plan, "stop 0 on_train_batch_end 10", exit_code=75)
     assert list_resumed_steps(job.launch("kill 0 on_train_batch_start 14")) == [10, 14]
+    job.assert_is_undisturbed()
+
+
+@pytest.mark.release_check
+def test_an_epochs_hooks_run_again_if_they_replace_a_part_of_the_data_set(run, tmp_path):
+    job = Job(run, tmp_path, "curriculum")
+    assert "replaced `Subset.indices`" in job.launch("kill 0 on_after_backward 6", warnings=1)
     job.assert_is_undisturbed()
 
 
