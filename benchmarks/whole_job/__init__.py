@@ -15,7 +15,15 @@ from benchmarks.launch import scratch_directory
 from benchmarks.pairing import alternate, paired
 from benchmarks.whole_job import ported, tool
 
-GROUPS = ("ddp", "fsdp", "malloc", "sft", "kills", "full-kills")
+TUNINGS = {
+    "sft": tool.LORA,
+    "kills": tool.LORA,
+    "full-kills": tool.FULL,
+    "lightning": tool.LIGHTNING_LORA,
+    "lightning-kills": tool.LIGHTNING_LORA,
+    "lightning-full-kills": tool.LIGHTNING_FULL,
+}
+GROUPS = ("ddp", "fsdp", "malloc", *TUNINGS)
 QUICK_STEPS = 4
 SAVE_INTERVALS = (1, 4, 16)
 UNITS = {
@@ -46,11 +54,11 @@ def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list
 
 
 def _run_tool(name: str, steps: int, pairs: int) -> list[dict[str, object]]:
-    tuning = tool.FULL if name == "full-kills" else tool.LORA
+    tuning = TUNINGS[name]
     with scratch_directory() as inputs:
         tool.write_inputs(tuning, inputs, steps)
         measure = partial(tool.measure, tuning, inputs, steps)
-        if name == "sft":
+        if not name.endswith("kills"):
             results = alternate(["torchrun", "shoal"], pairs, measure)
             return _compare(name, results, [key for key in UNITS if key != "live"])
         disturbed = partial(measure, has_kills=True)
@@ -59,7 +67,7 @@ def _run_tool(name: str, steps: int, pairs: int) -> list[dict[str, object]]:
         note = f"torchrun saves every {best} steps. One run of each interval took {seconds}"
         print(note, file=sys.stderr, flush=True)
         disturbed = partial(disturbed, save_steps=best)
-        if name == "kills":
+        if not name.endswith("full-kills"):
             return _compare(
                 name, alternate(["torchrun", "shoal"], pairs, disturbed), ["time"], note
             )

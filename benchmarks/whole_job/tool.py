@@ -1,4 +1,4 @@
-"""TRL's unedited ``sft`` on a Llama, with and without kills.
+"""TRL's unedited ``sft``, or a Lightning script, on a Llama, with and without kills.
 
 After a kill, torchrun restarts both workers from the tool's last checkpoint. shoal has ``--adapt``, and the
 tool saves only at its end.
@@ -10,7 +10,7 @@ import json
 import random
 import re
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,7 @@ class Tuning:
 
     sizes: dict[str, int]
     options: tuple[str, ...]
+    framework: str = "transformers"
 
 
 LORA = Tuning(
@@ -39,8 +40,12 @@ LORA = Tuning(
 """400 M parameters."""
 FULL = Tuning({"hidden_size": 384, "intermediate_size": 1024, "num_hidden_layers": 4}, ())
 """31 M parameters."""
+LIGHTNING_LORA = Tuning(LORA.sizes | {"num_hidden_layers": 10}, LORA.options, "lightning")
+"""194 M parameters."""
+LIGHTNING_FULL = replace(FULL, framework="lightning")
 
 _RESUMING_SCRIPT = Path(__file__).with_name("resuming_sft.py")
+_LIGHTNING_SCRIPT = Path(__file__).with_name("lightning_sft.py")
 _OFFLINE = ("DO_NOT_TRACK", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE")
 _LOGGED_EPOCH = re.compile(r"'loss'.*'epoch': '?([\d.]+)'?}")
 
@@ -96,6 +101,28 @@ def _kill_older_worker(launcher: Any) -> None:
     min(workers, key=lambda each: (each.create_time(), each.pid)).kill()
 
 
+def _build_program(tuning: Tuning, inputs: Path, save_steps: int) -> list[str]:
+    """With ``save_steps``, the program saves and resumes by itself."""
+    saves = f"--save_steps={save_steps}"
+    if tuning.framework == "lightning":
+        return [
+            str(_LIGHTNING_SCRIPT),
+            str(inputs),
+            f"--batch={LOCAL_BATCH}",
+            saves,
+            *tuning.options,
+        ]
+    arguments = [
+        *(f"--model_name_or_path={inputs / 'model'}", f"--dataset_name={inputs / 'data'}"),
+        *("--output_dir=out", *tuning.options, "--use_cpu", "--bf16=false", "--num_train_epochs=1"),
+        *(f"--per_device_train_batch_size={LOCAL_BATCH}", "--gradient_checkpointing=false"),
+        *("--ddp_find_unused_parameters=false", "--logging_steps=1", "--disable_tqdm=true"),
+    ]
+    if save_steps:
+        return [str(_RESUMING_SCRIPT), *arguments, saves, "--save_total_limit=2"]
+    return ["-m", "trl.scripts.sft", *arguments]
+
+
 def measure(
     tuning: Tuning,
     inputs: Path,
@@ -107,26 +134,11 @@ def measure(
     save_steps: int = 0,
 ) -> dict[str, float]:
     """``save_steps`` applies only to torchrun."""
-    arguments = [
-        *(f"--model_name_or_path={inputs / 'model'}", f"--dataset_name={inputs / 'data'}"),
-        *("--output_dir=out", *tuning.options, "--use_cpu", "--bf16=false", "--num_train_epochs=1"),
-        *(f"--per_device_train_batch_size={LOCAL_BATCH}", "--gradient_checkpointing=false"),
-        *("--ddp_find_unused_parameters=false", "--logging_steps=1", "--disable_tqdm=true"),
-    ]
+    program = _build_program(tuning, inputs, 0 if side == "shoal" else save_steps)
     if side == "shoal":
-        command = [*SHOAL, "--adapt=transformers", "-m", "trl.scripts.sft", *arguments]
-    elif has_kills:
-        restarts = f"--max-restarts={len(KILL_AFTER_SHARES)}"
-        command = [
-            *TORCHRUN,
-            restarts,
-            str(_RESUMING_SCRIPT),
-            *arguments,
-            f"--save_steps={save_steps}",
-            "--save_total_limit=2",
-        ]
+        command = [*SHOAL, f"--adapt={tuning.framework}", *program]
     else:
-        command = [*TORCHRUN, "-m", "trl.scripts.sft", *arguments]
+        command = [*TORCHRUN, f"--max-restarts={len(KILL_AFTER_SHARES) * has_kills}", *program]
     kill_after = [round(share * steps) for share in KILL_AFTER_SHARES if has_kills]
     with scratch_directory() as out:
         variables = {**dict.fromkeys(_OFFLINE, "1"), "HF_HOME": str(out / "cache")}
