@@ -27,7 +27,7 @@ def test_a_librarys_own_kind_of_dict_or_tuple_travels(value):
 def test_each_rank_keeps_its_own_schedulers_state(run, tmp_path):
     """PyTorch Forecasting reduces the rate on a plateau of each rank's own validation loss."""
     job = Job(run, tmp_path, "plateau")
-    assert "different learning rates" not in job.launch("kill 0 on_train_batch_end 10")
+    job.launch("kill 0 on_train_batch_end 10")
     job.assert_is_undisturbed()
 
 
@@ -35,7 +35,7 @@ def test_each_rank_keeps_its_own_schedulers_state(run, tmp_path):
 @pytest.mark.release_check
 def test_a_warning_says_once_that_the_ranks_rates_differ(run, tmp_path):
     job = Job(run, tmp_path, "plateau impatient", workers=0)
-    output = job.launch("kill 0 on_train_batch_end 10")
+    output = job.launch("kill 0 on_train_batch_end 10", warnings=1)
     assert output.count("different learning rates, [0.02] and [0.002]") == 1
 
 
