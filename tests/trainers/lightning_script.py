@@ -204,7 +204,12 @@ def make_trainer(name, epochs):
         "prune": lambda: callbacks.ModelPruning("l1_unstructured", amount=0.1, verbose=False),
     }
     devices = {} if "single" in options else {"devices": 2, "strategy": "ddp"}
+    # A restart's set-up does not see the other ranks' directories, so each takes the first number.
+    number = 0 if any(Path().glob(".done*")) else os.environ.get("RANK")
+    if "numbered" in options:
+        os.makedirs(f"out/v{number}", exist_ok=True)
     return pl.Trainer(
+        default_root_dir=f"out/v{number}" if "numbered" in options else None,
         accelerator="cpu",
         **devices,
         max_epochs=epochs,

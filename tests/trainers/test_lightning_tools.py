@@ -82,3 +82,12 @@ def test_the_generators_in_a_data_sets_parts_travel(run, tmp_path):
     job = Job(run, tmp_path, "transform")
     job.launch("kill 0 on_after_backward 6", "kill 1 on_validation_batch_end 12")
     job.assert_is_undisturbed()
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_no_rank_replaces_rank_0s_directory_with_a_link_to_its_own(run, tmp_path):
+    """In anomalib, each rank takes the next free version."""
+    job = Job(run, tmp_path, "numbered", workers=0)
+    job.launch("kill 1 on_train_batch_end 2")
+    assert [each.is_symlink() for each in job.directory.glob("out/v*")] == [False, False]

@@ -15,7 +15,7 @@ _PATHS = ("best_model_path", "kth_best_model_path", "last_model_path", "_last_ch
 
 
 class TrainerDirectories:
-    """Create it before the loggers are opened and the callbacks set up."""
+    """Create it on all ranks, before the loggers are opened and the callbacks set up."""
 
     def __init__(self, trainer: Any, package: Any, rank: int) -> None:
         self._trainer = trainer
@@ -23,6 +23,7 @@ class TrainerDirectories:
         self._loggers = [each for each in trainer.loggers if isinstance(each, kinds)]
         saver = package.callbacks.ModelCheckpoint
         self.savers: list[Any] = [each for each in trainer.callbacks if isinstance(each, saver)]
+        self._primary_root = trainer.strategy.broadcast(_make_absolute(trainer.default_root_dir))
         self._outputs = OutputDirectories(self.list_all(), rank=rank)
         self._outputs.add_shared(logger.save_dir for logger in trainer.loggers)
 
@@ -37,6 +38,7 @@ class TrainerDirectories:
         return {
             **self._outputs.describe_worker(),
             "root": _make_absolute(self._trainer.default_root_dir),
+            "primary_root": self._primary_root,
             "loggers": [[_make_absolute(each.save_dir), each.version] for each in self._loggers],
             "savers": [
                 {"dirpath": each.dirpath and _make_absolute(each.dirpath)}
@@ -66,6 +68,11 @@ class TrainerDirectories:
     def _follow(self, own: Any, directory: str, first: dict[str, Any]) -> str | None:
         """Return the first start's directory, if it replaces this one's."""
         own, directory = _make_absolute(own), self._outputs.localize(directory, first)
+        # A tool that numbers each rank's root may now have given this rank that of rank 0, which must stay.
+        primary, root = (self.localize(first[name], first) for name in ("primary_root", "root"))
+        is_primarys = Path(own).is_relative_to(primary) and not Path(own).is_relative_to(root)
+        if is_primarys and not Path(root).is_relative_to(primary):
+            return directory if self._outputs.has_command_of(first) else None
         return (
             directory if directory != own and self._outputs.follow(own, directory, first) else None
         )
