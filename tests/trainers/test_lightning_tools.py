@@ -27,7 +27,7 @@ def test_a_librarys_own_kind_of_dict_or_tuple_travels(value):
 def test_each_rank_keeps_its_own_schedulers_state(run, tmp_path):
     """PyTorch Forecasting reduces the rate on a plateau of each rank's own validation loss."""
     job = Job(run, tmp_path, "plateau")
-    assert "different learning rates" not in job.launch("kill 0 on_train_batch_end 10")
+    job.launch("kill 0 on_train_batch_end 10")
     job.assert_is_undisturbed()
 
 
@@ -35,7 +35,7 @@ def test_each_rank_keeps_its_own_schedulers_state(run, tmp_path):
 @pytest.mark.release_check
 def test_a_warning_says_once_that_the_ranks_rates_differ(run, tmp_path):
     job = Job(run, tmp_path, "plateau impatient", workers=0)
-    output = job.launch("kill 0 on_train_batch_end 10")
+    output = job.launch("kill 0 on_train_batch_end 10", warnings=1)
     assert output.count("different learning rates, [0.02] and [0.002]") == 1
 
 
@@ -82,3 +82,12 @@ def test_the_generators_in_a_data_sets_parts_travel(run, tmp_path):
     job = Job(run, tmp_path, "transform")
     job.launch("kill 0 on_after_backward 6", "kill 1 on_validation_batch_end 12")
     job.assert_is_undisturbed()
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_no_rank_replaces_rank_0s_directory_with_a_link_to_its_own(run, tmp_path):
+    """In anomalib, each rank takes the next free version."""
+    job = Job(run, tmp_path, "numbered", workers=0)
+    job.launch("kill 1 on_train_batch_end 2")
+    assert [each.is_symlink() for each in job.directory.glob("out/v*")] == [False, False]
