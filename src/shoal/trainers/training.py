@@ -56,10 +56,19 @@ def open_training(stack: ExitStack, device: torch.device) -> tuple[ScriptRun, Sa
     return run, run.open_saved(tree)
 
 
+class _WrappedMethod(functools.partial[Any]):
+    """A script may have put an object with attributes in the method's place, such as a counter of calls."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # A copy has no `__wrapped__` at first.
+            raise AttributeError(name)
+        return getattr(self.__wrapped__, name)
+
+
 def wrap(stack: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Until ``stack`` closes, pass an object's method to ``wrapper``, before the arguments of each call."""
     method = getattr(owner, name)
-    wrapped = functools.update_wrapper(functools.partial(wrapper, method), method)
+    wrapped = functools.update_wrapper(_WrappedMethod(wrapper, method), method, updated=())
     stack.enter_context(patching(owner, **{name: wrapped}))
 
 
