@@ -76,3 +76,30 @@ def test_a_hook_reads_the_counter_that_the_script_has_put_around_a_method(run_sc
         trainer.strategy.backward = Counter(trainer.strategy.backward)
         trainer.fit(Module(), loader)
     """)
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_no_thread_outlasts_fit_even_if_the_loaders_processes_do(run_script):
+    run_script("""
+        import threading
+
+        loader = torch.utils.data.DataLoader(
+            loader.dataset, num_workers=1, persistent_workers=True, multiprocessing_context="fork"
+        )
+        trainer = create_trainer()
+        trainer.fit(Module(), loader)
+        assert "shoal-stop" not in [thread.name for thread in threading.enumerate()]
+    """)
+
+
+@pytest.mark.processes
+@pytest.mark.release_check
+def test_shoals_checkpoints_do_not_pass_the_scripts_replacement_of_torch_save(run_script, tmp_path):
+    run_script("""
+        saved = []
+        torch.save = lambda *args, **kwargs: saved.append(args)
+        create_trainer().fit(Module(), loader)
+        assert not saved
+    """)
+    assert list(tmp_path.glob("job/runs/*/checkpoints/*/*optimizers-0.pt"))

@@ -13,7 +13,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 from shoal._support.patches import Patch
 from shoal._support.processes import SCHEDULER_SIGNALS
@@ -23,6 +23,8 @@ from shoal.distributed.control.failover import SUPERVISOR_LOST_SIGNAL
 BOUNDARY_SECONDS = 10.0
 """A planned change waits this long for a step's boundary, since a machine's notice is short."""
 _UNWIND_SECONDS = 0.5
+# No signal has this number. Closing the pipe would not do, since a loader's processes keep it open.
+_END = b"\0"
 _HANDLERS = Patch(
     "The handlers of `SIGTERM`, `SIGUSR1`, `SIGUSR2` and `SIGRTMAX`, and Python's wakeup descriptor",
     active="While a restarted trainer trains",
@@ -87,14 +89,16 @@ class Interrupts:
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
         with _keeping_errors(), ExitStack() as stack:
-            stack.callback(os.close, writer)
+            stack.callback(_end_pipe, writer)
             earlier = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
             stack.callback(_HANDLERS.track(lambda: signal.set_wakeup_fd(earlier)))
             for number in (*SCHEDULER_SIGNALS, SUPERVISOR_LOST_SIGNAL):
                 stack.callback(_set_handler(number, self._handle))
             arguments = reader, hand_over
-            WorkerThread(target=self._watch, args=arguments, name="shoal-stop", daemon=True).start()
+            watch = WorkerThread(target=self._watch, args=arguments, name="shoal-stop", daemon=True)
+            watch.start()
             yield
+        watch.join()  # Not after an error: its traceback must not wait for a hand-over.
 
     def _handle(self, number: int, _frame: object) -> None:
         if number in SCHEDULER_SIGNALS:
@@ -110,7 +114,7 @@ class Interrupts:
                 seconds = None if deadline is None else max(0.0, deadline - time.monotonic())
                 if not select.select([numbers], [], [], seconds)[0]:
                     break
-                if not (number := numbers.read(1)):
+                if (number := numbers.read(1)) in (b"", _END):
                     return  # Training has ended.
                 if number[0] == SUPERVISOR_LOST_SIGNAL:
                     break
@@ -119,6 +123,12 @@ class Interrupts:
             signal.pthread_kill(threading.main_thread().ident or 0, SUPERVISOR_LOST_SIGNAL)
             time.sleep(_UNWIND_SECONDS)
             hand_over()
+
+
+def _end_pipe(writer: int) -> None:
+    with suppress(OSError):
+        os.write(writer, _END)
+    os.close(writer)
 
 
 @contextmanager

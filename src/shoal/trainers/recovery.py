@@ -308,7 +308,8 @@ class Recovery:
             changed, state["frozen"] = self.attributes.split_shared(reached.shared)
             changed |= reached.gradients
             plain = {name: Tensor.as_subclass(t, Tensor) for name, t in changed.items()}
-            torch.save(plain, tree / _TENSORS)
+            # The script may have replaced `torch.save`, as to write only on rank 0.
+            torch.serialization.save(plain, tree / _TENSORS)
         (tree / _STATE).write_bytes(pickle.dumps(state, protocol=4))
         self._run.checkpoints.publish(self._order(point), self._peers.size, tree)
         self._has_published = True

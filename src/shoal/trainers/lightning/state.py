@@ -219,7 +219,8 @@ def write_optimizers(trainer: Any, objects: ScriptObjects, directory: Path) -> N
         for optimizer in map(_find_local, trainer.optimizers)
     ]
     directory.mkdir(parents=True, exist_ok=True)
-    torch.save(stored, directory / _name_file(trainer))
+    # The script may have replaced `torch.save`, as to write only on rank 0.
+    torch.serialization.save(stored, directory / _name_file(trainer))
 
 
 def load_optimizers(
