@@ -69,12 +69,17 @@ def test_a_forked_process_still_logs(patched, tmp_path):
 @pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(400)
-def test_a_disturbed_lightning_run_has_the_undisturbed_ones_rows(tmp_path):
+def test_a_disturbed_lightning_run_has_torchruns_rows(tmp_path):
+    """Under torchrun, a file would replace one that tensorboardX has begun in the same second."""
     project = tmp_path / "project"
     project.mkdir()
     (project / "train.py").write_text(
         "from lightning.fabric.loggers import tensorboard\n"
-        "tensorboard._TENSORBOARD_AVAILABLE = False\n" + (INPUTS / SCRIPTS["lightning"]).read_text()
+        "tensorboard._TENSORBOARD_AVAILABLE = False\n"
+        "import time\n"
+        "finalize = tensorboard.TensorBoardLogger.finalize\n"
+        "tensorboard.TensorBoardLogger.finalize = lambda *args: [finalize(*args), time.sleep(1)]\n"
+        + (INPUTS / SCRIPTS["lightning"]).read_text()
     )
     options = ["--inputs", project, "--output", tmp_path / "runs"]
     command = [sys.executable, "-m", "tests.whole_result", "--adapt", "lightning", *options]

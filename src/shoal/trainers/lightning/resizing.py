@@ -122,6 +122,7 @@ class FirstSizeSteps:
         wrap(stack, trainer.fit_loop.epoch_loop, "_should_check_val_fx", self._is_validation_due)
         wrap(stack, trainer.strategy, "backward", self._backward)
         wrap(stack, trainer._checkpoint_connector, "dump_checkpoint", self._dump_checkpoint)
+        stack.callback(self._leave_first_counters)
 
     def _share_batches(self, setup_data: Callable[[], None]) -> None:
         setup_data()
@@ -149,18 +150,30 @@ class FirstSizeSteps:
         last = min(steps * accumulation, self._batches.length)
         return range(max(0, (steps - 1) * accumulation + 1), last + 1)
 
-    @contextmanager
-    def _counting(self, count: int) -> Iterator[None]:
+    def _convert_counters(self, count: int) -> list[tuple[Any, dict[str, int]]]:
+        """Return the trackers of batches, with the first size's counters after ``count`` of an epoch."""
         assert self._batches is not None and self._batches.length is not None
         loop = self._trainer.fit_loop
         progress = loop.epoch_loop.batch_progress
         epochs = (progress.total.ready - progress.current.ready) // loop.max_batches
         total = epochs * self._batches.length + count
-        with (
-            patching(progress.current, **shift_counters(progress.current, count)),
-            patching(progress.total, **shift_counters(progress.total, total)),
-        ):
+        return [
+            (progress.current, shift_counters(progress.current, count)),
+            (progress.total, shift_counters(progress.total, total)),
+        ]
+
+    @contextmanager
+    def _counting(self, count: int) -> Iterator[None]:
+        with ExitStack() as stack:
+            for tracker, counters in self._convert_counters(count):
+                stack.enter_context(patching(tracker, **counters))
             yield
+
+    def _leave_first_counters(self) -> None:
+        """The script may save a checkpoint after ``fit``."""
+        if self._batches is not None and self._batches.length:
+            for tracker, counters in self._convert_counters(self._list_first_counts()[-1]):
+                vars(tracker).update(counters)
 
     def _is_validation_due(self, is_due: Callable[..., bool], *args: Any) -> bool:
         """One that the first size has within a step follows that step."""
