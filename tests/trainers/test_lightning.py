@@ -54,8 +54,8 @@ class Job(ScriptJob):
         ]
 
 
+@pytest.mark.release_check
 @pytest.mark.parametrize("rank", [0, 1])
-@pytest.mark.ci_cases("0")
 def test_a_kill_in_each_hook_loses_no_finished_step_and_changes_no_file(run, tmp_path, rank):
     job = Job(run, tmp_path, "long")
     output = job.launch(*(f"kill {rank} {place}" for place in HOOKS))

@@ -67,7 +67,7 @@ def test_a_planted_secret_is_found_nowhere(kind, url, tmp_path, monkeypatch, cap
     assert b"SHOAL_WORKER=w0" in found["logs/w0.log"] and "external-files/settings.txt" in found
     assert b'"--hub_token","***"' in found["events.jsonl"]
     # The report of a run in restart mode has no settings.
-    assert (b"--hub_token, ***" in found["report.html"]) == (kind != "transformers")
+    assert (b"--hub_token, ***" in found["report.html"]) == (kind == "port")
     assert "external-files/out/final.pt" in found
     assert any(key.startswith("checkpoints/files/") for key in found)
     if kind == "transformers":
