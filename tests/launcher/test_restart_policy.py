@@ -57,6 +57,14 @@ def test_failures_with_progress_restart_immediately():
     assert due == [60.0, 60.5, None]
 
 
+def test_progress_resets_the_backoff_but_not_the_count():
+    schedule = partial(RestartWindow().schedule_restart, 0.0, max_restarts=6)
+    before = [schedule(took_part=False, fleet_commits=0) for _ in range(4)]
+    assert before == [0.0, 0.5, 1.0, 2.0]
+    assert schedule(took_part=True, fleet_commits=1) == 0.0
+    assert [schedule(took_part=False, fleet_commits=1) for _ in range(3)] == [0.0, 0.5, None]
+
+
 def test_max_restarts_0_never_replaces():
     schedule = partial(RestartWindow().schedule_restart, max_restarts=0)
     assert schedule(0.0, took_part=True, fleet_commits=5) is None

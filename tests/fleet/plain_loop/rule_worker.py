@@ -173,7 +173,7 @@ class Training:
                 with nullcontext() if is_update else self.model.no_sync():
                     scaler.scale(self.find_loss(*batch) / accumulation).backward()
                 if "trigger" in case.options and fleet.rank == 1:
-                    time.sleep(0.01)
+                    time.sleep(0.04)  # far longer than a batch takes on a busy machine
                 if is_update:
                     for optimizer in self.optimizers:
                         scaler.step(optimizer)

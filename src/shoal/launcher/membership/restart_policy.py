@@ -58,13 +58,15 @@ class RestartWindow:
 
     A failure is not counted if the worker had trained and the fleet has advanced since the previous
     failure, so a run survives occasional failures indefinitely. The first counted failure in the
-    window restarts immediately, and the n-th waits ``0.5 * 2**(n - 2)`` seconds, at most 30.
+    window restarts immediately, and the n-th waits ``0.5 * 2**(n - 2)`` seconds, at most 30. A failure
+    that is not counted resets that wait, but not the count.
     Trained workers that fail together count once. A failure leaves the window only if the fleet has
     advanced since, so a slow start-up cannot make the restarts endless.
     """
 
     def __init__(self) -> None:
         self._failures: list[tuple[float, float]] = []  # time and commits
+        self._failures_in_a_row = 0
         self._commits_at_last_failure = -1.0
         self._last_failure: tuple[float, float | None] = (-math.inf, None)  # time, restart time
 
@@ -88,6 +90,7 @@ class RestartWindow:
         self._commits_at_last_failure = max(self._commits_at_last_failure, fleet_commits)
         failed_at, due = self._last_failure
         if took_part and advanced:
+            self._failures_in_a_row = 0
             due = now if max_restarts > 0 else None
         elif took_part and started_at < failed_at:
             return None if due is None else max(now, due)
@@ -103,10 +106,11 @@ class RestartWindow:
             for time, before in [*self._failures, (now, commits)]
             if now - time < WINDOW_SECONDS or before == commits
         ]
+        self._failures_in_a_row += 1
         count = len(self._failures)
         if count > max_restarts:
             return None
-        return now + compute_delay(count)
+        return now + compute_delay(min(count, self._failures_in_a_row))
 
 
 @dataclass
