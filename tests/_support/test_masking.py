@@ -17,7 +17,7 @@ from shoal._support.masking import (
 )
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.integrations.shared.command import RunCommand, build_variables
+from shoal.frameworks.command import RunCommand, build_variables
 
 SECRET = "marked-s3cret"
 RANDOM_TOKEN = "x_Qm7Tz0Lk4Vb9Rw2Hs8Nd5Yc"

@@ -17,7 +17,7 @@ def forget_attributes():
 
 
 def keep_own_directory():
-    name = "shoal.integrations.shared.output_directory.OutputDirectories.follow"
+    name = "shoal.frameworks.output_directory.OutputDirectories.follow"
     patch(name, lambda *_: False).start()
 
 

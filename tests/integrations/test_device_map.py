@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from shoal.distributed.control import setup_client
-from shoal.integrations.hugging_face.device import correct_device_map
+from shoal.frameworks.hugging_face.device import correct_device_map
 
 
 @pytest.fixture

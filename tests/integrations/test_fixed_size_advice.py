@@ -3,8 +3,8 @@
 import pytest
 
 from shoal._support.worker_env import ADVERTISE_VARIABLE, COMMAND_VARIABLE
+from shoal.frameworks.command import RunCommand
 from shoal.integrations.lightning.refusals import format_fixed_size
-from shoal.integrations.shared.command import RunCommand
 
 
 @pytest.mark.parametrize(

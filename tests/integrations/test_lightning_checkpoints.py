@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from shoal._support.bucket import Bucket
-from shoal.integrations.lightning.checkpoints import CheckpointCopies
-from shoal.integrations.shared import file_transfer
-from shoal.integrations.shared.stored_checkpoints import (
+from shoal.frameworks.stored_checkpoints import (
     list_later,
     warn_if_best_is_missing,
     withdraw_later,
 )
+from shoal.integrations.lightning.checkpoints import CheckpointCopies
+from shoal.integrations.shared import file_transfer
 from tests.launcher.bucket.conftest import memory_url  # noqa: F401
 from tests.launcher.bucket.test_mirror import create_uploader
 from tests.printed import list_warnings

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from shoal._support import created_files, file_events
-from shoal.integrations.shared import output_directory
-from shoal.integrations.shared.output_directory import OutputDirectories
+from shoal.frameworks import output_directory
+from shoal.frameworks.output_directory import OutputDirectories
 from shoal.launcher.worker.first_view import FirstView
 from shoal.launcher.worker.setup_files import SetupGuard
 

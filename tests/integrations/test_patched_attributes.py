@@ -7,7 +7,7 @@ import weakref
 import pytest
 from torch import nn
 
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 
 
 @pytest.mark.parametrize("refer", [lambda module: module, weakref.proxy], ids=["itself", "proxy"])

@@ -20,10 +20,10 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch.utils.data import DataLoader
 
 import shoal
+from shoal.frameworks.save_journal import Moment, SaveJournal
 from shoal.integrations.accelerate import Accelerator
 from shoal.integrations.lightning import ShoalStrategy
 from shoal.integrations.shared.framework_files import FrameworkFiles
-from shoal.integrations.shared.save_journal import Moment, SaveJournal
 from shoal.integrations.transformers import elastic
 from shoal.launcher.storage.bucket.mirror import is_input
 from shoal.testing.threads import ThreadScript, run_workers

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.integrations.shared.save_journal import Moment, SaveJournal
+from shoal.frameworks.save_journal import Moment, SaveJournal
 
 OUT = Path("out")
 

@@ -28,7 +28,7 @@ from shoal._support.worker_env import (
 from shoal.cli import main
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.integrations.shared.command import RunCommand, format_restart_advice
+from shoal.frameworks.command import RunCommand, format_restart_advice
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.worker import adapt_guard
 from shoal.launcher.worker.adapt_guard import require_adapter

@@ -52,7 +52,7 @@ LATE_ADAPTER = (
 import os, torch
 if "RANK" in os.environ:  # as a framework would
     torch.distributed.init_process_group("gloo")
-import shoal.integrations.shared.start
+import shoal.frameworks.start
 assert not torch.distributed.is_initialized()
 """
     + FOR_BOTH_LAUNCHERS

@@ -14,7 +14,7 @@ import pytest
 from shoal._support import created_files, file_events
 from shoal._support.trainer_progress import trainer_link
 from shoal.errors import UsageError
-from shoal.integrations.shared import output_directory
+from shoal.frameworks import output_directory
 from shoal.trainers.files import RunFiles, Saves
 from shoal.trainers.logs import Logs
 from shoal.trainers.transformers import files as trainer_files

@@ -3,7 +3,7 @@
 Three callers undo changes to a user's files. Each decides what to keep, and writes a record of it:
 
 - :mod:`shoal.launcher.worker.kept_files` for a set-up that runs again, while peers may write there too.
-- :mod:`shoal.integrations.shared.save_journal` for a framework's saves, in case the run goes back.
+- :mod:`shoal.frameworks.save_journal` for a framework's saves, in case the run goes back.
 - :mod:`shoal.check.file_changes` for everything that a check or a trial writes.
 
 A version is kept as a hard link where that suffices, so a large checkpoint costs neither time nor space. If a

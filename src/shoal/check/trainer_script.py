@@ -19,7 +19,7 @@ from shoal._support.worker_env import worker_env
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter, read_trace
 from shoal.check.worker_script import describe_error, exit_before_uploads
-from shoal.integrations.shared.packages import LIGHTNING_PACKAGES
+from shoal.frameworks.packages import LIGHTNING_PACKAGES
 from shoal.launcher.worker.worker_main import expand_macros, run_as_main
 from shoal.trainers import lightning
 

@@ -22,7 +22,7 @@ from shoal.cli.options import (
 )
 from shoal.cli.run import find_program
 from shoal.distributed.control.overrides import RunOverrides
-from shoal.integrations.shared.command import RunCommand
+from shoal.frameworks.command import RunCommand
 from shoal.launcher.config import LaunchConfig
 
 if TYPE_CHECKING:

@@ -42,7 +42,7 @@ from shoal.distributed.control.overrides import SYNC_RULES, RunOverrides, parse_
 from shoal.distributed.control.security import enable_tls
 from shoal.distributed.elastic.timeouts import parse_timeouts
 from shoal.errors import UsageError
-from shoal.integrations.shared.command import RunCommand
+from shoal.frameworks.command import RunCommand
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, choose_hash_seed, count_gpus, parse_workers
 from shoal.launcher.size_placeholders import ACCUMULATION, WORKERS

@@ -17,7 +17,7 @@ from typing import Any
 
 from shoal._support.masking import mask_secrets
 from shoal.errors import UsageError
-from shoal.integrations.shared.command import RunCommand
+from shoal.frameworks.command import RunCommand
 from shoal.launcher.membership.exit_decision import HOW_TO_RESUME
 from shoal.launcher.rundir import shows_training
 

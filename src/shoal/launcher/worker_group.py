@@ -41,7 +41,7 @@ from shoal._support.worker_env import (
     WORKER_VARIABLE,
 )
 from shoal.distributed.control.event_script import worker_counts
-from shoal.integrations.shared.command import build_variables
+from shoal.frameworks.command import build_variables
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
 from shoal.launcher.membership.devices import DeviceHealth

@@ -26,7 +26,7 @@ from shoal._support.worker_env import worker_env
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.checkpoint.earlier_files import follow_role, list_continued_files
 from shoal.fleet.checkpoint.log_ends import describe_lost_rows
-from shoal.integrations.shared.save_journal import Moment, SaveJournal, Undone, name_rewind
+from shoal.frameworks.save_journal import Moment, SaveJournal, Undone, name_rewind
 from shoal.trainers.logs import Logs, Rewind, locate_records, measure, watch_logs
 
 if TYPE_CHECKING:

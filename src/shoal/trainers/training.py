@@ -18,7 +18,7 @@ from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal._support.worker_thread import set_worker_gpu
 from shoal.errors import UsageError
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.trainers import first_step
 from shoal.trainers.attributes import Attributes, show_path
 from shoal.trainers.collectives import CollectiveWatch

@@ -19,7 +19,7 @@ from shoal._support import file_events, saved_files
 from shoal._support.bucket import Bucket
 from shoal._support.trainer_progress import trainer_link
 from shoal.errors import UsageError
-from shoal.integrations.hugging_face.checkpoints import BestCheckpoint, limit_bucket
+from shoal.frameworks.hugging_face.checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.shared import file_transfer
 from shoal.integrations.transformers import elastic
 from shoal.launcher.storage.bucket import mirror

@@ -1,6 +1,6 @@
 """Elastic training for Accelerate scripts: a drop-in ``Accelerator``."""
 
-from shoal.integrations.shared.packages import require_extra
+from shoal.frameworks.packages import require_extra
 
 require_extra("accelerate", "accelerate")
 

@@ -40,6 +40,8 @@ from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.state.packing import PackedState, capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
 from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.frameworks.attributes import patching
+from shoal.frameworks.start import count_start_workers, is_first_worker, may_join_a_run
 from shoal.integrations.accelerate.evaluation import EvaluationRounds
 from shoal.integrations.accelerate.schedules import convert_lambdas, is_ambiguous
 from shoal.integrations.hugging_face.collectives import (
@@ -62,13 +64,11 @@ from shoal.integrations.sharding.whole_state import (
     write_gathered,
     write_unsharded,
 )
-from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.manual_updates import ManualUpdates, needs_closure
 from shoal.integrations.shared.models import join_modules, keeping_weights
 from shoal.integrations.shared.rank_entries import SaveHooks
 from shoal.integrations.shared.refusals import refuse
 from shoal.integrations.shared.run import TrainerRun, close_unless_sharded
-from shoal.integrations.shared.start import count_start_workers, is_first_worker, may_join_a_run
 from shoal.integrations.shared.workers import Workers
 
 _log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from types import ModuleType
 
 from shoal._support.import_watch import after_import
 from shoal._support.worker_env import worker_env
-from shoal.integrations.shared.packages import LIGHTNING_PACKAGES
+from shoal.frameworks.packages import LIGHTNING_PACKAGES
 
 _framework: str | None = None
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from shoal._support.patches import Patch
 from shoal.errors import UsageError
-from shoal.integrations.shared import packages
+from shoal.frameworks import packages
 from shoal.integrations.shared.refusals import name_unsupported_strategy
 
 _TRAINER = Patch(

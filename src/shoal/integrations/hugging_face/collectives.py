@@ -32,8 +32,8 @@ from shoal._support.patches import Patch, list_active
 from shoal._support.torch_internals import tree_leaves
 from shoal.distributed.control.setup_client import releasing_turn
 from shoal.fleet import default_group
-from shoal.integrations.shared.attributes import patching, read_own_attributes, reduce_as
-from shoal.integrations.shared.start import count_start_workers, read_start_rank, taking_turns
+from shoal.frameworks.attributes import patching, read_own_attributes, reduce_as
+from shoal.frameworks.start import count_start_workers, read_start_rank, taking_turns
 from shoal.integrations.shared.workers import Workers, from_bytes, to_bytes
 
 _log = logging.getLogger(__name__)

@@ -21,11 +21,11 @@ from transformers.training_args import ParallelMode, TrainingArguments
 from shoal._support.patches import Patch, list_active
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
+from shoal.frameworks.command import format_restart_advice
+from shoal.frameworks.hugging_face.secrets import save_without_secrets
+from shoal.frameworks.start import count_start_workers, read_start_rank
 from shoal.integrations.hugging_face.partial_state import report_ranks
-from shoal.integrations.hugging_face.secrets import save_without_secrets
 from shoal.integrations.shared import refusals
-from shoal.integrations.shared.command import format_restart_advice
-from shoal.integrations.shared.start import count_start_workers, read_start_rank
 
 _CLASS = Patch(
     "`__post_init__`, `parallel_mode` and `main_process_first` of `TrainingArguments`, and their "

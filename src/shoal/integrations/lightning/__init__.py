@@ -2,7 +2,7 @@
 
 import sys
 
-from shoal.integrations.shared.packages import require_extra
+from shoal.frameworks.packages import require_extra
 
 if "pytorch_lightning" not in sys.modules:
     require_extra("lightning", "lightning")

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from shoal._support.worker_env import worker_env
 from shoal.fleet import default_group
+from shoal.frameworks.start import count_start_workers
 from shoal.integrations.lightning.collectives import is_called_by_lightning
 from shoal.integrations.lightning.package import (
     DDPStrategy,
@@ -25,7 +26,6 @@ from shoal.integrations.lightning.package import (
     is_overridden,
 )
 from shoal.integrations.lightning.strategy import ShoalStrategy
-from shoal.integrations.shared.start import count_start_workers
 
 
 class AdaptedStrategy(ShoalStrategy):

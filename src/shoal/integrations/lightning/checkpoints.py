@@ -24,8 +24,8 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import ResumableStop
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.checkpoint.earlier_files import download_if_newer, wait_for_writers
+from shoal.frameworks.stored_checkpoints import is_stored
 from shoal.integrations.shared.file_transfer import Piece, pass_on, read_pieces
-from shoal.integrations.shared.stored_checkpoints import is_stored
 from shoal.integrations.shared.workers import Workers
 
 _log = logging.getLogger(__name__)

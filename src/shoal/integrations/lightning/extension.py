@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from shoal._support.patches import Patch
-from shoal.integrations.shared.attributes import reduce_as
+from shoal.frameworks.attributes import reduce_as
 
 _LOOPS = Patch(
     "The classes of a Lightning trainer's fit, epoch and validation loops",

@@ -12,17 +12,17 @@ from typing import Any
 from shoal._support.worker_env import worker_env
 from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.checkpoint import bucket_files
-from shoal.integrations.lightning.checkpoints import CheckpointCopies, remove_copies
-from shoal.integrations.lightning.logs import count_rows, rewind_csv, use_directory
-from shoal.integrations.lightning.package import callbacks, loggers
-from shoal.integrations.shared.framework_files import FrameworkFiles
-from shoal.integrations.shared.output_directory import OutputDirectories
-from shoal.integrations.shared.run import TrainerRun
-from shoal.integrations.shared.stored_checkpoints import (
+from shoal.frameworks.output_directory import OutputDirectories
+from shoal.frameworks.stored_checkpoints import (
     list_later,
     warn_if_best_is_missing,
     withdraw_later,
 )
+from shoal.integrations.lightning.checkpoints import CheckpointCopies, remove_copies
+from shoal.integrations.lightning.logs import count_rows, rewind_csv, use_directory
+from shoal.integrations.lightning.package import callbacks, loggers
+from shoal.integrations.shared.framework_files import FrameworkFiles
+from shoal.integrations.shared.run import TrainerRun
 
 # A script may make them from a clock or a counter. Under DDP, only rank 0's count.
 _NAME_SETTINGS = ("filename", "CHECKPOINT_NAME_LAST")

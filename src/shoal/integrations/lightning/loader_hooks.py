@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from shoal._support.patches import Patch
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
+from shoal.frameworks.attributes import patching
 from shoal.integrations.lightning.package import CombinedLoader
-from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.rank_samplers import list_layers
 
 _ENVIRONMENT = Patch(

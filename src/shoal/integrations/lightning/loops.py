@@ -24,6 +24,7 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.frameworks.attributes import patching
 from shoal.integrations.lightning.extension import ExtendedLoop
 from shoal.integrations.lightning.metrics import (
     copy_totals,
@@ -44,7 +45,6 @@ from shoal.integrations.lightning.script import LightningScript, list_hooks
 from shoal.integrations.lightning.totals import EpochTotals, StepValues
 from shoal.integrations.lightning.validation import BatchFetcher
 from shoal.integrations.sharding.unsharding import unshard
-from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.run import TrainerRun
 from shoal.integrations.shared.sample_order import can_split
 

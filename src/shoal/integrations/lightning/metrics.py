@@ -13,7 +13,7 @@ from torchmetrics import Metric
 
 from shoal._support.torch_internals import tree_leaves
 from shoal.fleet.evaluation.metrics import MetricMerger
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.integrations.shared.workers import Workers
 
 

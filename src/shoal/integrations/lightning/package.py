@@ -4,7 +4,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from shoal._support import private_names
-from shoal.integrations.shared import packages
+from shoal.frameworks import packages
 
 _is_standalone = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
 if packages.lightning_package is not None:

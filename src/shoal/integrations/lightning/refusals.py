@@ -10,9 +10,9 @@ from typing import Any
 
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
+from shoal.frameworks.command import RunCommand, format_restart_advice
 from shoal.integrations.lightning.package import PACKAGE, loggers
 from shoal.integrations.shared import refusals
-from shoal.integrations.shared.command import RunCommand, format_restart_advice
 
 _TIME_IN_NAME = re.compile(r"\d\d[-_:.]\d\d[-_:.]\d\d|\d{6}")
 

@@ -11,9 +11,9 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 
 from shoal.fleet.session.saver import sum_parameters
 from shoal.fleet.training_step import TrainingStep
+from shoal.frameworks.attributes import patching
 from shoal.integrations.lightning.metrics import copy_totals, find_metrics
 from shoal.integrations.lightning.package import callbacks, loggers
-from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.run import TrainerRun
 from shoal.integrations.shared.script_state.attributes import is_from_framework, name_objects
 

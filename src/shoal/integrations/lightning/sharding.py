@@ -19,10 +19,10 @@ from shoal._support.torch_internals import (
     list_hooks_without_fsdp,
     pair_gathered,
 )
+from shoal.frameworks.attributes import patching
 from shoal.integrations.lightning.package import PACKAGE, callbacks
 from shoal.integrations.lightning.refusals import refuse
 from shoal.integrations.sharding.whole_state import select_part
-from shoal.integrations.shared.attributes import patching
 
 _PART_HOOKS = Patch(
     "Forward hooks on the layers of a `LightningModule` that are outside its sharded blocks",

@@ -14,6 +14,7 @@ from shoal._support.masking import list_secrets
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
+from shoal.frameworks.attributes import patching
 from shoal.integrations.lightning.files import TrainerFiles
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
@@ -22,7 +23,6 @@ from shoal.integrations.lightning.package import (
     is_overridden,
 )
 from shoal.integrations.lightning.refusals import refuse
-from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.rank_entries import SaveHooks
 from shoal.integrations.shared.run import TrainerRun
 from shoal.integrations.shared.sample_order import SampleOrder

@@ -36,6 +36,15 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import list_fsdp_modules
 from shoal.fleet.step.batch_policy import Split, find_imposed_policy
+from shoal.frameworks.attributes import patching, read_own_attributes, reduce_as
+from shoal.frameworks.command import RunCommand
+from shoal.frameworks.start import (
+    count_start_workers,
+    is_first_worker,
+    may_join_a_run,
+    read_start_rank,
+    taking_turns,
+)
 from shoal.integrations.lightning.collectives import REDUCTIONS, AllGather, is_called_by_lightning
 from shoal.integrations.lightning.loader_hooks import has_read_rank, watching_ranks
 from shoal.integrations.lightning.logs import continue_csv, skip_hyperparameters
@@ -69,8 +78,6 @@ from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.sharding.model import create_mesh, shard_model, shard_optimizer
 from shoal.integrations.sharding.whole_state import accept_whole_weights, write_gathered
-from shoal.integrations.shared.attributes import patching, read_own_attributes, reduce_as
-from shoal.integrations.shared.command import RunCommand
 from shoal.integrations.shared.manual_updates import needs_closure
 from shoal.integrations.shared.rank_samplers import acting_as_rank
 from shoal.integrations.shared.refusals import check_lightning_trainer
@@ -79,13 +86,6 @@ from shoal.integrations.shared.sample_order import (
     FrameworkOrder,
     SampleOrder,
     can_split,
-)
-from shoal.integrations.shared.start import (
-    count_start_workers,
-    is_first_worker,
-    may_join_a_run,
-    read_start_rank,
-    taking_turns,
 )
 from shoal.integrations.shared.workers import Workers, from_bytes, to_bytes
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from shoal.distributed.control.metric_names import name_metric
 from shoal.fleet.evaluation.metrics import MetricMerger
+from shoal.frameworks.attributes import patching
 from shoal.integrations.lightning.extension import ExtendedLoop
 from shoal.integrations.lightning.metrics import (
     copy_totals,
@@ -20,7 +21,6 @@ from shoal.integrations.lightning.metrics import (
 )
 from shoal.integrations.lightning.package import PACKAGE, _EvaluationLoop
 from shoal.integrations.sharding.model import end_evaluation
-from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.loaders import count_batches
 from shoal.integrations.shared.run import TrainerRun
 from shoal.integrations.shared.shared_pass import SharedPass

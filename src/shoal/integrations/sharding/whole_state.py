@@ -19,8 +19,8 @@ from torch.optim import Optimizer
 from shoal._support.dtensors import is_sharded, local_part, span_of, wrap_like
 from shoal._support.trees import map_tensors, walk
 from shoal.fleet.sharding.model import list_fsdp_modules
-from shoal.integrations.shared.attributes import patching
-from shoal.integrations.shared.start import read_start_rank
+from shoal.frameworks.attributes import patching
+from shoal.frameworks.start import read_start_rank
 from shoal.integrations.shared.workers import Workers
 
 _hooked: WeakSet[object] = WeakSet()

@@ -28,8 +28,7 @@ from shoal.fleet.checkpoint.earlier_files import download_remaining_files
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.sequence import sequence
 from shoal.fleet.session import Lifecycle, WorkerSession
-from shoal.integrations.shared.event_files import measure_events, rewind_events
-from shoal.integrations.shared.save_journal import (
+from shoal.frameworks.save_journal import (
     Moment,
     Row,
     SaveJournal,
@@ -38,6 +37,7 @@ from shoal.integrations.shared.save_journal import (
     name_rewind,
     resolve_entry,
 )
+from shoal.integrations.shared.event_files import measure_events, rewind_events
 
 _START = Moment(-1, 0)
 _AFTER_ALL_SAVES = Moment(sys.maxsize, 0)

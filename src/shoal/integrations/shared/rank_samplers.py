@@ -26,8 +26,8 @@ from shoal._support.patches import Patch
 from shoal.data.loaders import copy_sampler, count_ranks
 from shoal.data.sampler_shares import keep_shares
 from shoal.fleet import default_group
+from shoal.frameworks.start import count_start_workers
 from shoal.integrations.shared.rank_generators import EpochGenerators
-from shoal.integrations.shared.start import count_start_workers
 
 _log = logging.getLogger(__name__)
 

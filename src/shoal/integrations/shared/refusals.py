@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from shoal.errors import UsageError
-from shoal.integrations.shared.packages import LIGHTNING_PACKAGES
+from shoal.frameworks.packages import LIGHTNING_PACKAGES
 
 Refusals = Mapping[str, tuple[object, str]]
 """Each unsupported option's name, with whether it is in use and what to do instead."""

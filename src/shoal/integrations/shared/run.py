@@ -46,14 +46,15 @@ from shoal.fleet.step.batch_policy import (
 )
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.training_step import TrainingStep
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
+from shoal.frameworks.output_directory import identify_command
+from shoal.frameworks.start import count_start_workers, may_join_a_run, read_start_rank
 from shoal.integrations.shared.batch_counter import BatchCounter, EpochPosition
 from shoal.integrations.shared.batch_modes import BatchMode, choose_mode, is_per_worker
 from shoal.integrations.shared.framework_files import FrameworkFiles
 from shoal.integrations.shared.loaders import fit_batch_size, read_batch_size
 from shoal.integrations.shared.manual_updates import ManualUpdates
 from shoal.integrations.shared.models import check_unwrapped
-from shoal.integrations.shared.output_directory import identify_command
 from shoal.integrations.shared.rank_entries import Framework, RankEntries
 from shoal.integrations.shared.rank_generators import RankGenerators
 from shoal.integrations.shared.rank_samplers import SAMPLERS
@@ -66,7 +67,6 @@ from shoal.integrations.shared.sample_order import (
 )
 from shoal.integrations.shared.script_state.attributes import is_from_framework
 from shoal.integrations.shared.script_state.ranks import RankAttributes, Script
-from shoal.integrations.shared.start import count_start_workers, may_join_a_run, read_start_rank
 from shoal.integrations.shared.workers import Workers
 from shoal.sync import AllReduce
 

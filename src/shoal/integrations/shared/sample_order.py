@@ -22,6 +22,7 @@ from shoal.data.isolation import run_isolated
 from shoal.data.loaders import count_ranks
 from shoal.data.randomness import GlobalRandomState, SampleRandomness
 from shoal.errors import UsageError
+from shoal.frameworks.start import read_start_rank
 from shoal.integrations.shared.rank_generators import EpochGenerators, RankGenerators, State
 from shoal.integrations.shared.rank_samplers import (
     RankSamplers,
@@ -29,7 +30,6 @@ from shoal.integrations.shared.rank_samplers import (
     assign_rank,
     list_layers,
 )
-from shoal.integrations.shared.start import read_start_rank
 
 _log = logging.getLogger(__name__)
 

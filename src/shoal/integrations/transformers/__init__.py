@@ -1,7 +1,7 @@
 """Elastic training for Hugging Face trainers: ``elastic(trainer)``, or ``ShoalTrainer``."""
 
 from shoal._support import private_names
-from shoal.integrations.shared.packages import require_extra
+from shoal.frameworks.packages import require_extra
 
 require_extra("transformers", "transformers", "accelerate")
 private_names.TRANSFORMERS.check()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from transformers.trainer import OPTIMIZER_NAME
 
-from shoal.integrations.hugging_face.checkpoints import BestCheckpoint, list_files
+from shoal.frameworks.hugging_face.checkpoints import BestCheckpoint, list_files
 from shoal.integrations.shared.file_transfer import pass_on, read_pieces, write_pieces
 from shoal.integrations.shared.workers import Workers
 

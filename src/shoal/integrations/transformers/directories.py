@@ -7,7 +7,7 @@ from typing import Any
 
 from transformers.integrations.integration_utils import default_logdir
 
-from shoal.integrations.hugging_face.directories import TrainerDirectories, list_boards
+from shoal.frameworks.hugging_face.directories import TrainerDirectories, list_boards
 from shoal.integrations.shared.run import TrainerRun
 
 

@@ -13,7 +13,7 @@ from transformers.trainer_pt_utils import find_batch_size, nested_concat
 from transformers.trainer_utils import EvalLoopOutput, EvalPrediction, denumpify_detensorize
 
 from shoal._support.torch_internals import tree_map_only
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.integrations.shared.loaders import count_batches
 from shoal.integrations.shared.shared_pass import SharedPass
 

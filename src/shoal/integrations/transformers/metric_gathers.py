@@ -23,8 +23,8 @@ from typing import Any
 from accelerate.utils import recursively_apply
 
 from shoal.fleet.training_step import TrainingStep
+from shoal.frameworks.attributes import patching
 from shoal.integrations.hugging_face.collectives import concatenate_gathered
-from shoal.integrations.shared.attributes import patching
 from shoal.integrations.shared.run import TrainerRun
 
 

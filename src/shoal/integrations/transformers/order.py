@@ -15,7 +15,8 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSa
 from shoal._support.worker_env import worker_env
 from shoal.data.fingerprint import fingerprint_dataset
 from shoal.data.randomness import GlobalRandomState
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
+from shoal.frameworks.start import count_start_workers
 from shoal.integrations.shared.rank_generators import (
     EpochGenerators,
     RankGenerators,
@@ -35,7 +36,6 @@ from shoal.integrations.shared.sample_order import (
     SampleOrder,
     replace_batch_sampler,
 )
-from shoal.integrations.shared.start import count_start_workers
 
 
 @dataclass(frozen=True)

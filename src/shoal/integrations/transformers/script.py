@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial, wraps
 from typing import Any
 
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.integrations.shared.run import TrainerRun
 from shoal.integrations.shared.script_state.attributes import is_from_framework, name_objects
 

@@ -27,8 +27,8 @@ from shoal.fleet.script.advice import advise
 from shoal.fleet.session import Lifecycle
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.hugging_face.secrets import blank_secrets
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
+from shoal.frameworks.hugging_face.secrets import blank_secrets
 from shoal.integrations.shared.models import keeping_weights
 from shoal.integrations.shared.rank_entries import SaveHooks
 from shoal.integrations.transformers.directories import share_directories

@@ -37,9 +37,11 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
-from shoal.integrations.hugging_face.checkpoints import BestCheckpoint, limit_bucket
+from shoal.frameworks.attributes import patching, read_own_attributes, reduce_as
+from shoal.frameworks.hugging_face.checkpoints import BestCheckpoint, limit_bucket
+from shoal.frameworks.hugging_face.device import use_own_gpu
+from shoal.frameworks.start import may_join_a_run
 from shoal.integrations.hugging_face.collectives import FleetAccelerator, redirect_functions
-from shoal.integrations.hugging_face.device import use_own_gpu
 from shoal.integrations.hugging_face.mapped_weights import align_mapped_weights
 from shoal.integrations.hugging_face.training_arguments import (
     check_arguments,
@@ -56,12 +58,10 @@ from shoal.integrations.sharding.model import (
 )
 from shoal.integrations.sharding.unsharding import unshard
 from shoal.integrations.sharding.whole_state import accept_whole_weights, write_unsharded
-from shoal.integrations.shared.attributes import patching, read_own_attributes, reduce_as
 from shoal.integrations.shared.models import check_unwrapped, join_modules
 from shoal.integrations.shared.refusals import check_trainer_loop, refuse
 from shoal.integrations.shared.run import TrainerRun, close_unless_sharded
 from shoal.integrations.shared.shared_pass import SharedPass
-from shoal.integrations.shared.start import may_join_a_run
 from shoal.integrations.transformers.checkpoints import share_best
 from shoal.integrations.transformers.directories import repeat_start
 from shoal.integrations.transformers.evaluation import (

@@ -19,7 +19,7 @@ from shoal._support.patches import Patch
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
-from shoal.integrations.shared.command import RunCommand
+from shoal.frameworks.command import RunCommand
 from shoal.launcher.worker import other_launchers
 from shoal.launcher.worker.other_launchers import OtherLaunch, find_launch
 from shoal.launcher.worker.trainers import TRAINER_MODULES, find_running_trainer

@@ -16,7 +16,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from shoal.integrations.shared.command import RunCommand
+from shoal.frameworks.command import RunCommand
 
 TORCHRUN = "torchrun"
 ACCELERATE = "accelerate launch"

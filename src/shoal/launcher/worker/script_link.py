@@ -168,11 +168,7 @@ class ScriptLink:
             present = int(reply["placeholders"][ACCUMULATION])
             after_import("transformers.trainer", lambda m: keep_length_groups(m, first, present))
         # An adapter has to keep its framework from creating a process group, before it is called.
-        # A restarted trainer's file handling shares the module `start` with them.
-        adapters_module = "run" if worker_env.restarts_trainer else "start"
-        after_import(
-            f"shoal.integrations.shared.{adapters_module}", lambda _module: self._become_elastic()
-        )
+        after_import("shoal.integrations.shared.run", lambda _module: self._become_elastic())
         arguments = [*arguments, *reply["arguments"]]
         return [fill_placeholders(argument, reply["placeholders"]) for argument in arguments]
 

@@ -6,8 +6,8 @@ import sys
 import traceback
 from typing import Any, NamedTuple
 
+from shoal.frameworks.packages import LIGHTNING_PACKAGES
 from shoal.integrations.shared import refusals
-from shoal.integrations.shared.packages import LIGHTNING_PACKAGES
 
 TRAINER_MODULES = {
     "transformers.trainer": "transformers",

@@ -122,13 +122,13 @@ def hide_ranks_from_accelerate(module: Any) -> None:
 
 
 def patch_training_arguments(module: Any) -> None:
-    from shoal.integrations.hugging_face.device import use_own_gpu
+    from shoal.frameworks.hugging_face.device import use_own_gpu
 
     use_own_gpu(module)
 
 
 def patch_model_loading(module: Any) -> None:
-    from shoal.integrations.hugging_face.device import load_on_own_gpu
+    from shoal.frameworks.hugging_face.device import load_on_own_gpu
 
     load_on_own_gpu(module)
 

@@ -27,7 +27,7 @@ from shoal._support.worker_env import (
 )
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.integrations.shared.command import RunCommand, build_variables
+from shoal.frameworks.command import RunCommand, build_variables
 from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.scaling.recorded import Settings
 from shoal.study.studied_script import ScriptCommand

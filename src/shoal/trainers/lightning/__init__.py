@@ -14,7 +14,7 @@ from typing import Any
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
 from shoal._support.worker_env import worker_env
-from shoal.integrations.shared.packages import LIGHTNING_PACKAGES
+from shoal.frameworks.packages import LIGHTNING_PACKAGES
 from shoal.trainers.lightning import devices
 
 _TRAINER = Patch(

@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
 from shoal._support.tensors import is_dense
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.trainers.first_step import Digest, digest_batch
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from shoal.integrations.shared.output_directory import OutputDirectories
+from shoal.frameworks.output_directory import OutputDirectories
 
 # A script may make them from a clock or a counter.
 _NAME_SETTINGS = ("filename", "CHECKPOINT_NAME_LAST")

@@ -27,7 +27,7 @@ from shoal.fleet.checkpoint.earlier_files import (
     download_remaining_files,
     wait_for_writers,
 )
-from shoal.integrations.shared import stored_checkpoints
+from shoal.frameworks import stored_checkpoints
 from shoal.trainers.files import find_run_files
 from shoal.trainers.lightning import tables
 from shoal.trainers.lightning.directories import TrainerDirectories, is_local

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.lightning.plan import Plan, find_distributed_sampler
 from shoal.trainers.readings import set_batch_sampler

@@ -25,7 +25,7 @@ from shoal._support import file_events, private_names
 from shoal._support.warning_log import ignoring_warnings
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.trainers import pickles
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators

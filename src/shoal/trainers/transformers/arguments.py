@@ -12,8 +12,8 @@ import torch
 from transformers import TrainingArguments
 
 from shoal._support.patches import Patch
-from shoal.integrations.hugging_face.secrets import save_without_secrets
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
+from shoal.frameworks.hugging_face.secrets import save_without_secrets
 
 _ACCUMULATION = "gradient_accumulation_steps"
 _SAVE = Patch(

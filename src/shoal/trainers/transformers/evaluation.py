@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from transformers import Trainer
 
 from shoal._support.patches import Patch
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.transformers.batches import Batch, find_whole_sampler, list_first_batches
 

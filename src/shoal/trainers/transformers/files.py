@@ -18,9 +18,9 @@ from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.checkpoint.earlier_files import download_remaining_files
-from shoal.integrations.hugging_face.checkpoints import BestCheckpoint, limit_bucket
-from shoal.integrations.hugging_face.directories import TrainerDirectories
-from shoal.integrations.hugging_face.secrets import save_without_secrets
+from shoal.frameworks.hugging_face.checkpoints import BestCheckpoint, limit_bucket
+from shoal.frameworks.hugging_face.directories import TrainerDirectories
+from shoal.frameworks.hugging_face.secrets import save_without_secrets
 from shoal.trainers.files import find_run_files
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from transformers.trainer_callback import ExportableState
 
 from shoal._support.private_names import list_assigned_names
 from shoal.fleet.script.stack import is_project_module
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.trainers import pickles
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.objects import (

@@ -27,7 +27,7 @@ from shoal._support import file_events, private_names
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
-from shoal.integrations.shared.attributes import patching
+from shoal.frameworks.attributes import patching
 from shoal.trainers import first_step
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators, write_global_generators

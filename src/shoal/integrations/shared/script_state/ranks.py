@@ -30,6 +30,7 @@ from shoal.fleet.recovery.rank_state import decode_state, encode_state
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.codec import bytes_to_tensor
 from shoal.fleet.state.parts import Origin, Part
+from shoal.frameworks.start import read_start_rank
 from shoal.integrations.shared.batch_counter import BatchCounter
 from shoal.integrations.shared.script_state.attributes import (
     HOSTED,
@@ -44,7 +45,6 @@ from shoal.integrations.shared.script_state.journal import (
     encode_entry,
 )
 from shoal.integrations.shared.script_state.snapshots import Edit
-from shoal.integrations.shared.start import read_start_rank
 from shoal.integrations.shared.workers import Workers
 
 _log = logging.getLogger(__name__)

@@ -23,7 +23,7 @@ from shoal._support.created_files import CreatedFiles, digest_arguments, find_cr
 from shoal._support.file_events import is_temporary, unobserved
 from shoal._support.saved_files import find_saved_files
 from shoal._support.worker_env import worker_env
-from shoal.integrations.shared.start import read_start_rank, taking_turns
+from shoal.frameworks.start import read_start_rank, taking_turns
 
 
 def identify_command() -> str | None:

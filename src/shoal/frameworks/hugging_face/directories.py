@@ -9,7 +9,7 @@ from typing import Any
 from transformers.integrations.integration_utils import TensorBoardCallback
 
 from shoal._support.worker_env import worker_env
-from shoal.integrations.shared.output_directory import OutputDirectories
+from shoal.frameworks.output_directory import OutputDirectories
 
 
 def list_boards(trainer: Any) -> list[Any]:

@@ -1,0 +1,1 @@
+"""The files, directories and devices of Hugging Face's libraries."""
