@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from shoal.integrations.accelerate import Accelerator
-from shoal.integrations.sharding import unsharding
+from shoal.ports.accelerate.sharding import unsharding
 
 
 def die_at(place):

@@ -15,7 +15,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from shoal import UsageError
 from shoal.integrations.accelerate import Accelerator
-from shoal.integrations.sharding import unsharding
+from shoal.ports.accelerate.sharding import unsharding
 
 TOKENS = torch.randint(11, (4, 6), generator=torch.Generator().manual_seed(0))
 

@@ -24,7 +24,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from shoal.integrations.accelerate import Accelerator
 from shoal.integrations.lightning import ShoalStrategy
-from shoal.integrations.sharding import unsharding
+from shoal.ports.accelerate.sharding import unsharding
 from shoal.integrations.transformers import elastic
 
 WORKER = os.environ.get("SHOAL_WORKER")

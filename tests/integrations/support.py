@@ -1,4 +1,4 @@
-"""Helpers for comparing an adapter with its framework."""
+"""Helpers for comparing the Accelerate port with Accelerate."""
 
 import runpy
 import subprocess
@@ -38,14 +38,9 @@ class FleetOrder(torch.utils.data.Sampler):
 
 
 def plan_for(workers, monkeypatch):
-    """Stand in for the launcher, which tells the adapters how many workers it has started."""
-    for module in (
-        "shared.run",
-        "accelerate.accelerator",
-        "hugging_face.training_arguments",
-        "lightning.strategy",
-    ):
-        if (imported := sys.modules.get(f"shoal.integrations.{module}")) is not None:
+    """Stand in for the launcher, which tells the port how many workers it has started."""
+    for module in ("run", "accelerator"):
+        if (imported := sys.modules.get(f"shoal.ports.accelerate.{module}")) is not None:
             monkeypatch.setattr(imported, "count_start_workers", lambda: workers)
 
 

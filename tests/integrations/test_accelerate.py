@@ -268,7 +268,7 @@ def test_a_second_loader_does_not_put_the_output_model_into_a_training_step():
 
 def test_a_local_gather_beside_an_open_loader_warns(monkeypatch, caplog):
     monkeypatch.setattr(
-        "shoal.integrations.hugging_face.collectives.count_start_workers", lambda: 2
+        "shoal.ports.accelerate.collectives.count_start_workers", lambda: 2
     )
     accelerator, *_, validation, _ = prepare({})
     batches = iter(validation)
@@ -387,7 +387,7 @@ def test_a_joiner_does_not_need_the_checkpoint_that_the_run_began_from(monkeypat
         return train(fleet, resume=("deleted" if world.number else "plain", 1, 0))[0]
 
     expected, _ = train(hook=save)
-    monkeypatch.setattr("shoal.integrations.accelerate.accelerator.may_join_a_run", lambda: True)
+    monkeypatch.setattr("shoal.ports.accelerate.accelerator.may_join_a_run", lambda: True)
     assert_close(survivors(2, worker, ThreadScript(joins={1: 2})), [expected] * 2)
     with pytest.raises(shoal.UsageError, match="no complete checkpoint at deleted"):
         train({}, resume=("deleted", 1, 0))

@@ -10,7 +10,7 @@ import pytest
 
 from shoal.fleet.session import Lifecycle
 from shoal.integrations.shared import framework_files
-from shoal.integrations.shared.framework_files import FrameworkFiles
+from shoal.ports.accelerate.files import FrameworkFiles
 
 CHECKPOINTS = Path("run/checkpoints")
 

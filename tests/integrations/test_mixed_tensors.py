@@ -14,7 +14,7 @@ import shoal
 from shoal.fleet.default_group import registration
 from shoal.fleet.default_group.peers import SetupPeers
 from shoal.fleet.default_group.sum_warnings import SumWarnings
-from shoal.integrations.sharding.mixed_tensors import MIXED_TENSORS, allow_mixed_tensors
+from shoal.ports.accelerate.sharding.mixed_tensors import MIXED_TENSORS, allow_mixed_tensors
 
 VALUES = torch.arange(6.0).view(3, 2)
 

@@ -23,7 +23,7 @@ import shoal
 from shoal.frameworks.save_journal import Moment, SaveJournal
 from shoal.integrations.accelerate import Accelerator
 from shoal.integrations.lightning import ShoalStrategy
-from shoal.integrations.shared.framework_files import FrameworkFiles
+from shoal.ports.accelerate.files import FrameworkFiles
 from shoal.integrations.transformers import elastic
 from shoal.launcher.storage.bucket.mirror import is_input
 from shoal.testing.threads import ThreadScript, run_workers

@@ -8,7 +8,7 @@ import torch
 
 from shoal._support import file_events
 from shoal.errors import UsageError
-from shoal.integrations.sharding import shard_saves
+from shoal.ports.accelerate.sharding import shard_saves
 
 
 def test_torch_save_can_still_be_sent_to_a_pool_of_processes():

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import shoal
-from shoal.integrations.sharding.model import cast_inputs_of_norms, select_layers
+from shoal.ports.accelerate.sharding.model import cast_inputs_of_norms, select_layers
 from tests.integrations.support import assert_close
 
 FRAMEWORKS = ("lightning", "transformers", "accelerate")

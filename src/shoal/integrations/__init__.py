@@ -1,1 +1,1 @@
-"""Adapters for frameworks that own the training loop. Each needs the extra of its name."""
+"""What a script imports to use shoal with a framework. Each module needs the extra of its name."""

@@ -108,7 +108,7 @@ def barrier(peers):
 
 def wait_for_everyone(peers):
     """Make Accelerate's barrier, which only its module's name marks."""
-    namespace = {"__name__": "shoal.integrations.hugging_face.collectives"}
+    namespace = {"__name__": "shoal.ports.accelerate.collectives"}
     exec("def wait(peers): peers.gather('barrier()', b'')", namespace)
     namespace["wait"](peers)
 

@@ -9,7 +9,7 @@ from shoal.data.sampler_shares import keep_shares
 from shoal.integrations.lightning.loader_hooks import has_read_rank, watching_ranks
 from shoal.integrations.lightning.order import RankLoaders, _combine
 from shoal.integrations.lightning.package import _set_sampler_epoch
-from shoal.integrations.shared.loaders import count_batches
+from shoal.ports.accelerate.loaders import count_batches
 from shoal.integrations.shared.rank_samplers import acting_as_rank
 from shoal.integrations.shared.sample_order import SampleOrder
 from shoal.integrations.transformers import elastic

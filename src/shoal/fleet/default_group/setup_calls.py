@@ -30,7 +30,7 @@ from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
 
 _BARRIER = "barrier()"
-_ACCELERATE = "shoal.integrations.hugging_face.collectives:"
+_ACCELERATE = "shoal.ports.accelerate.collectives:"
 # Every call of a kind passes through the same lines of these, so they say nothing about its place.
 _COLLECTIVE_FUNCTIONS = (
     *(
@@ -41,11 +41,6 @@ _COLLECTIVE_FUNCTIONS = (
     "shoal.fleet.default_group.torch_patches:_Functions.",
     "shoal.distributed.control.",
     _ACCELERATE,
-    *(
-        f"shoal.integrations.lightning.strategy:ShoalStrategy.{name}"
-        for name in ("_gather", "broadcast", "all_gather")
-    ),
-    "shoal.integrations.lightning.adapted:",
     *(f"torch.distributed.{name}:" for name in ("distributed_c10d", "c10d_logger")),
     "accelerate.utils.",
 )

@@ -1,0 +1,1 @@
+"""Under ``shoal run --replica-size K``: shard the prepared models, and save them whole."""
