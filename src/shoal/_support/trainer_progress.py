@@ -17,6 +17,8 @@ class TrainerProgress:
         saved_step: That of the newest checkpoint that this process has written, or -1.
         batches: The batches of one step on all ranks together, or 0 if unknown. A size must divide it.
         local_batch: The samples in one of them.
+        most_workers: If the batch follows the workers, the largest size. Any up to it will do.
+        is_growing: The batch grows, and the run wants a worker for each of its ``batches``.
         size_reason: Why the run must keep its size, as a sentence, if it must.
         wants_other_size: This rank exits, because the trainer cannot run at the present size.
         is_saving: It writes a checkpoint, so it must not be killed for being slow.
@@ -28,6 +30,8 @@ class TrainerProgress:
     saved_step: int = -1
     batches: int = 0
     local_batch: int = 0
+    most_workers: int = 0
+    is_growing: bool = False
     size_reason: str = ""
     wants_other_size: bool = False
     is_saving: bool = False

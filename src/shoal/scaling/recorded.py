@@ -150,6 +150,29 @@ def read_settings(groups: Sequence[Mapping[str, Any]]) -> Settings:
     ]
 
 
+def write_settings(groups: Sequence[dict[str, Any]], settings: Settings) -> list[float]:
+    """Give an optimizer's groups the settings other than the rates, and return the rates."""
+    if len(settings) != len(groups):
+        raise UsageError(
+            f"The schedule has {len(settings)} parameter groups, but the optimizer has "
+            f"{len(groups)}. Run `shoal advise` on this script to record its own."
+        )
+    for group, values in zip(groups, settings, strict=True):
+        group.update({k: v for k, v in values.items() if k not in ("lr", "beta1")})
+        if "beta1" in values:
+            group["betas"] = (values["beta1"], *group["betas"][1:])
+    return [values["lr"] for values in settings]
+
+
+def may_follow_workers(own: Sequence[float], recorded: Sequence[float], workers: int) -> bool:
+    """Return whether a script that had the ``recorded`` rates on one worker may compute its ``own``."""
+    factors = (1, math.sqrt(workers), workers)
+    return len(own) == len(recorded) and all(
+        any(math.isclose(rate, factor * before, rel_tol=0.01) for factor in factors)
+        for rate, before in zip(own, recorded, strict=True)
+    )
+
+
 def _simplify(x: np.ndarray, y: np.ndarray) -> tuple[list[float], list[float]]:
     """Add the point that a line through the others misses most, until all are within tolerance."""
     kept = sorted({0, int(y.argmax()), len(x) - 1})

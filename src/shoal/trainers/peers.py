@@ -8,6 +8,7 @@ import secrets
 import shutil
 import struct
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -87,6 +88,19 @@ class Peers:
             rests = self._gather_bytes(message[_FIRST_BYTES:], longest - _FIRST_BYTES)
             messages = [first + rest for first, rest in zip(messages, rests, strict=True)]
         return [pickle.loads(each[_LENGTH.size :]) for each in messages]
+
+    def start_any(self, flag: bool) -> Callable[[], bool]:
+        """Start to find out whether any rank's flag is set, and return the wait for that."""
+        if self.size == 1:
+            return lambda: flag
+        count = torch.tensor([int(flag)], device="cpu")
+        work = self._group.allreduce([count])
+
+        def wait() -> bool:
+            work.wait()
+            return bool(count)
+
+        return wait
 
     def _gather_bytes(self, own: bytes, length: int) -> list[bytearray]:
         parts = [bytearray(length) for _ in range(self.size)]

@@ -26,10 +26,10 @@ import threading
 import time
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 import torch
 import torch.distributed as dist
@@ -113,6 +113,14 @@ class Saved:
         return torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
 
 
+class Replica(Protocol):
+    """What a sync rule adds to a checkpoint. :class:`~shoal.trainers.rounds.Rounds` explains it."""
+
+    def saving(self) -> AbstractContextManager[None]: ...
+    def write_state(self, directory: Path) -> None: ...
+    def write_replica(self, step: int) -> None: ...
+
+
 class _Reached(NamedTuple):
     """A point of this process, with the shared tensors and what they were at that time."""
 
@@ -168,6 +176,7 @@ class Recovery:
     Attributes:
         attributes: Set it once the training has begun.
         losses: Those of this rank's passes since the step's start.
+        replica: Set it if the ranks' weights differ. A point then stays valid while they change.
     """
 
     def __init__(
@@ -180,6 +189,7 @@ class Recovery:
         self.interrupts = Interrupts()
         self.attributes: Attributes | None = None
         self.losses: list[Tensor] = []
+        self.replica: Replica | None = None
         self._run = run
         self._peers = run.peers
         self._number = run.trainings
@@ -220,18 +230,26 @@ class Recovery:
     def forget_point(self) -> None:
         self._reached = None
 
-    def start_step(self) -> bool:
+    def start_step(self, *, is_leaving: bool = False) -> bool:
         """After the point of a step's start, write a checkpoint if one is due. Return whether one was."""
         assert self._reached is not None
         point = self._reached.point
-        self.losses = []
-        self._is_leaving = any(mark["wishes"]["leave"] for mark in point.marks)
+        self._is_leaving = is_leaving or any(mark["wishes"]["leave"] for mark in point.marks)
         if not (self._is_leaving or point.marks[0]["wishes"]["save"]):
             return False
-        # Rank 0's machine may be lost. With a bucket, every machine would upload its copy.
-        has_saved = self.save(is_on_all_disks=self._is_leaving or not worker_env.bucket_url)
+        if self._is_leaving:
+            with self.interrupts.deferred():
+                self._write_replica(point)
+        with nullcontext() if self.replica is None else self.replica.saving():
+            # Rank 0's machine may be lost. With a bucket, every machine would upload its copy.
+            has_saved = self.save(is_on_all_disks=self._is_leaving or not worker_env.bucket_url)
         self._awaits_losses = self._order(point)
         return has_saved
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the ranks have agreed to restart from the start of this step."""
+        return self._is_leaving
 
     def end_passes(self, losses: list[list[float]]) -> None:
         """Take all ranks' losses before the update, and exit if a change is planned."""
@@ -267,20 +285,26 @@ class Recovery:
             with self._saving(point), checkpoints.locked():
                 if checkpoints.has(order):
                     return True
-                present = TensorReader(is_sample=True).read(reached.shared)
-                if present.join() != reached.sampled.join():
-                    return False  # A hook has changed weights since the point.
-                if point.place is not Place.UPDATE and _have_gradients_changed(reached):
+                if self.replica is None and _has_moved_on(reached):
                     return False
                 tree = draft / "tree"
                 if point.place is not Place.BEGIN:
                     self._write_framework(tree / FRAMEWORK)
+                    if self.replica is not None:
+                        self.replica.write_state(tree / FRAMEWORK)
                 self._publish(reached, tree)
         except Exception as error:  # As from a full disk, or a state that pickle refuses.
             _log.warning("Cannot write the checkpoint of step %d: %s", point.step, error)
             shutil.rmtree(draft, ignore_errors=True)
             return False
         return True
+
+    def _write_replica(self, point: Point) -> None:
+        if self.replica is not None and point.place is not Place.BEGIN:
+            try:
+                self.replica.write_replica(point.step)
+            except (OSError, RuntimeError) as error:  # torch reports a full disk as the latter.
+                _log.warning("This rank will continue with another one's weights: %s", error)
 
     def _save_together(self, reached: _Reached) -> None:
         point = reached.point
@@ -354,7 +378,9 @@ class Recovery:
         if aborts_sums and world is not None and "nccl" in dist.get_backend():
             WorkerThread(target=world.abort, name="shoal-abort", daemon=True).start()
         reached.sampled.join()  # A rank whose GPU hangs must not keep another from writing.
-        if self._save_alone() and reached.point.place is Place.START:
+        has_saved = self._save_alone()
+        self._write_replica(reached.point)
+        if has_saved and reached.point.place is Place.START and self.replica is None:
             own = {str(self._peers.rank): [float(loss) for loss in self.losses]}
             self._add_losses(self._order(reached.point), own)
 
@@ -382,9 +408,16 @@ class Recovery:
         os._exit(ResumableStop.exit_code)
 
 
-def _have_gradients_changed(reached: _Reached) -> bool:
-    versions = reached.gradient_versions
-    return any(version_of(each) != versions[name] for name, each in reached.gradients.items())
+def _has_moved_on(reached: _Reached) -> bool:
+    """Return whether a hook has changed the point's weights, or a pass its gradients."""
+    present = TensorReader(is_sample=True).read(reached.shared)
+    if present.join() != reached.sampled.join():
+        return True
+    versions, gradients = reached.gradient_versions, reached.gradients
+    has_other_gradients = any(
+        version_of(each) != versions[name] for name, each in gradients.items()
+    )
+    return has_other_gradients and reached.point.place is not Place.UPDATE
 
 
 def _move_files(source: Path, target: Path) -> None:

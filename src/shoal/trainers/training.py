@@ -6,13 +6,13 @@ import functools
 import logging
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
@@ -24,7 +24,13 @@ from shoal.trainers.attributes import Attributes, show_path
 from shoal.trainers.collectives import CollectiveWatch
 from shoal.trainers.interrupts import Interrupted
 from shoal.trainers.marks import Mark
-from shoal.trainers.recovery import Place, Point, Recovery, Saved, ScriptRun
+from shoal.trainers.options import TrainerOptions
+from shoal.trainers.progress import SampleProgress
+from shoal.trainers.recovery import FRAMEWORK, Place, Point, Recovery, Saved, ScriptRun
+
+if TYPE_CHECKING:
+    from shoal.trainers.rates import ScaledRates
+    from shoal.trainers.rounds import Rounds
 
 _log = logging.getLogger(__name__)
 _find_run = functools.cache(ScriptRun)
@@ -38,11 +44,18 @@ class SizePlan:
         size: The world size whose steps the training takes.
         size_reason: Why the training cannot change its size, if it cannot.
         said: The owners of which a warning has said that they do not travel.
+        local_batch: The samples of a batch, or 0 while they are unknown.
     """
 
     size: int
     size_reason: str = ""
     said: tuple[str, ...] = field(default_factory=tuple[str, ...])
+    local_batch: int = 0
+
+    @property
+    def batches(self) -> int:
+        """Those of one step, on all ranks together."""
+        raise NotImplementedError
 
 
 def open_training(stack: ExitStack, device: torch.device) -> tuple[ScriptRun, Saved | None]:
@@ -84,6 +97,7 @@ class RestartedTraining[P: SizePlan]:
         run: ScriptRun,
         saved: Saved | None,
         stack: ExitStack,
+        options: TrainerOptions,
         plan: P,
         write: Callable[[Path], None],
         *,
@@ -103,10 +117,26 @@ class RestartedTraining[P: SizePlan]:
         self._watch: CollectiveWatch | None = None
         self._is_first_step = True
         self._until_update = stack.enter_context(ExitStack())
+
+        self._options = options
+        stored = saved and saved.point.common["progress"]
+        self._progress = SampleProgress(options, plan, run.peers.size, stored)
+        self._rates: ScaledRates | None = None
+        self._until_updated = stack.enter_context(ExitStack())
+        self._rounds: Rounds | None = None
+        self._await_wishes: Callable[[], bool] = lambda: False
+        self._step_rate = 0.0
         stack.callback(self._close)
 
     def _count_own_steps(self) -> int:
         """Return the updates of this training."""
+        raise NotImplementedError
+
+    def _find_position(self) -> tuple[int, int]:
+        """Return the epoch, and how many of its steps precede the present one."""
+        raise NotImplementedError
+
+    def _list_optimizers(self) -> list[Any]:
         raise NotImplementedError
 
     def _count_steps(self) -> int:
@@ -132,27 +162,50 @@ class RestartedTraining[P: SizePlan]:
 
     # The size
 
-    def _accept_size(self, batches: int, local_batch: int, reason: str) -> None:
+    def _accept_size(self, reason: str) -> None:
         """Tell the supervisor which sizes the training can have, and exit unless this is one.
 
         Args:
-            batches: Those of one step, on all ranks together.
             reason: Why only the first size will do, or an empty string.
         """
         plan, size, progress = self._plan, self._peers.size, trainer_link.progress
-        progress.batches = batches
-        progress.local_batch = local_batch
-        progress.size_reason = plan.size_reason = plan.size_reason or reason
-        if size == plan.size:
+        plan.size_reason = plan.size_reason or reason
+        self._check_held_batch()
+        progress.batches = self._progress.batches
+        progress.local_batch = plan.local_batch
+        progress.most_workers = self._progress.count_most_workers()
+        progress.is_growing = self._options.growth is not None
+        progress.size_reason = plan.size_reason
+        if progress.batches % size or size > (progress.most_workers or size):
+            self._refuse_size(plan.size_reason)
+        if size == plan.size or (self._options.held_batch and size == worker_env.first_size):
             return
         has_trained_so = self._saved is not None and len(self._saved.point.marks) == size
-        if batches % size or (plan.size_reason and not has_trained_so):
+        if plan.size_reason and not has_trained_so:
             self._refuse_size(plan.size_reason)
-        if self._saved is None and self._peers.rank == 0:
+        if self._saved is None and self._peers.rank == 0 and self._options.policy is None:
             trainer_link.record(
                 "note",
                 text=f"The script's set-up has seen a world size of {size}. If it computes its batch or "
                 f"its rate from that, start a new run with all {plan.size} workers.",
+            )
+
+    def _check_held_batch(self) -> None:
+        held, plan = self._options.held_batch, self._plan
+        if held is None:
+            return
+        stored = self._saved and self._saved.point.common["global_batch"]
+        if stored and stored != held:
+            raise UsageError(
+                f"The run's schedule and position count steps of {stored} samples, so it cannot resume "
+                f"with a global batch of {held}. Omit that option, or start a new run."
+            )
+        first_size = worker_env.first_size or self._peers.size
+        if plan.size_reason and self._progress.batches % first_size:
+            raise UsageError(
+                f"A global batch of {self._progress.batches * plan.local_batch} is not a multiple of "
+                f"{first_size} workers' batches of {plan.local_batch}, and the run cannot have another "
+                f"size. {plan.size_reason} Choose such a multiple."
             )
 
     def _refuse_size(self, reason: str) -> NoReturn:
@@ -169,7 +222,122 @@ class RestartedTraining[P: SizePlan]:
             )
         trainer_link.progress.size_reason = plan.size_reason = reason
 
+    # The papers' options
+
+    def _apply_options(self, model: nn.Module, wrapper: nn.Module) -> None:
+        """Call it when the trainer has its optimizers, and ``wrapper`` around its model."""
+        options, saved = self._options, self._saved
+        if options.growth is not None and self._progress.length.steps is None:
+            raise UsageError("A growing batch needs the length of the run. Pass --max-steps N.")
+        # Without their options, a restart does not import these modules.
+        if options.changes_rates:
+            from shoal.trainers.rates import ScaledRates
+
+            stored = saved and saved.point.common["rates_state"]
+            batch = self._count_rate_samples(self._plan.batches, self._plan.size)
+            self._rates = ScaledRates(options, self._list_optimizers(), batch, stored)
+        if options.sync is not None:
+            from shoal.trainers import rounds
+
+            if self._is_sharded:
+                raise UsageError(
+                    "A sync rule needs a whole replica on each rank, but the trainer shards its state. "
+                    "Omit one of the two."
+                )
+            rounds.stop_averaging(wrapper, self._stack)
+            self._rounds = self._recovery.replica = rounds.Rounds(
+                options, model, self._list_optimizers(), self._peers, self._run.trainings
+            )
+
+    def _describe_options(self) -> dict[str, Any]:
+        """Return their part of a point's common values."""
+        return {
+            "global_batch": self._plan.batches * self._plan.local_batch,
+            "progress": self._progress.state_dict(),
+            "rates_state": self._rates and self._rates.state_dict(),
+        }
+
+    def _count_rate_samples(self, batches: int, size: int) -> int:
+        """Return the samples behind an update. Under a sync rule they are one rank's, unless they grow."""
+        options = self._options
+        is_local = options.sync and options.sync.period is not None and options.growth is None
+        return max(1, batches * self._plan.local_batch // (size if is_local else 1))
+
+    def _predict_last_step(self, step: int, epoch: int, index: int) -> int | None:
+        last, end = (
+            self._progress.predict_last_step(step, epoch, index),
+            self._options.overrides.end_step,
+        )
+        return min(last or end, end) if end else last
+
+    def _plan_rates(self, epoch: int, index: int) -> None:
+        if self._rates is not None:
+            batch = self._count_rate_samples(self._progress.batches, self._peers.size)
+            step, optimizer = self._count_own_steps(), self._list_optimizers()[0]
+            self._rates.plan_step(self._progress, (step, epoch, index), batch, optimizer)
+
+    def _scale_update(self, optimizer: Any) -> None:
+        """Give the optimizers their rates until ``_until_updated`` closes."""
+        if self._rates is not None:
+            self._until_updated.close()
+            self._until_updated.enter_context(self._rates.showing(self._list_optimizers()))
+            self._rates.correct_momentum(optimizer)
+        if self._rounds is not None:
+            self._step_rate = float(optimizer.param_groups[0].get("lr") or 0.0)
+
+    def _count_worker_samples(self) -> int:
+        return max(1, self._progress.batches * self._plan.local_batch // self._peers.size)
+
+    def _end_local_step(self, *, is_last: bool) -> None:
+        """Under a sync rule, run a round if one is due."""
+        if self._rounds is not None:
+            loss = sum(float(each.sum()) for each in self._recovery.losses)
+            samples = self._count_worker_samples()
+            self._rounds.end_step(lr=self._step_rate, loss=loss, samples=samples, is_last=is_last)
+            trainer_link.progress.step = self._count_steps()
+
+    def _run_on_output(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Evaluate or save. Under a sync rule, the model has the rule's output weights meanwhile."""
+        with nullcontext() if self._rounds is None else self._rounds.showing_output():
+            return run(*args, **kwargs)
+
+    @property
+    def _marks_step(self) -> bool:
+        """Whether the ranks exchange marks after the last update."""
+        return self._rounds is None or self._rounds.has_met
+
     # A step
+
+    def _start_step(self, reach: Callable[[], None], note_checkpoint: Callable[[], None]) -> None:
+        """Have the framework ``reach`` the step's start, and save or exit there if that is due."""
+        recovery, rounds = self._recovery, self._rounds
+        step, (epoch, index) = self._count_own_steps(), self._find_position()
+        recovery.losses = []
+        if batches := self._progress.plan_growth(step, epoch, index):
+            # The supervisor can start the further workers during the save.
+            trainer_link.progress.batches = batches
+            trainer_link.flush()
+        is_leaving = bool(batches)
+        if rounds is not None:
+            last = self._predict_last_step(step, epoch, index)
+            rounds.begin(last and last - step)
+            # The answer has travelled during the last step, so that no step waits for the link.
+            is_leaving |= self._await_wishes()
+            self._await_wishes = self._peers.start_any(recovery.interrupts.wants_leave)
+            if is_leaving:
+                rounds.end_period()
+        if is_leaving or self._marks_step:
+            reach()
+            if recovery.start_step(is_leaving=is_leaving):
+                note_checkpoint()
+            if batches:
+                trainer_link.progress.wants_other_size = True
+                recovery.exit()
+            if rounds is not None and recovery.is_leaving:
+                recovery.exit()
+        self._plan_rates(epoch, index)
+        if rounds is not None:
+            rounds.begin_step()
 
     def _run_watched(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a pass. In a process's first step, follow its collectives until :meth:`_note_loss`."""
@@ -190,6 +358,10 @@ class RestartedTraining[P: SizePlan]:
             self._watch = None
         self._recovery.losses.append(loss.detach())
 
+    def _begin_local_update(self) -> None:
+        """Under a sync rule, the last round's point stays valid."""
+        self._until_update.enter_context(self._recovery.interrupts.deferred())
+
     def _begin_update(self, marks: list[Mark]) -> None:
         """Take the marks from after the sums. No checkpoint is possible until ``_until_update`` closes."""
         losses = [mark["update"]["losses"] for mark in marks]
@@ -199,6 +371,17 @@ class RestartedTraining[P: SizePlan]:
         if not self._is_sharded:
             self._until_update.enter_context(self._recovery.interrupts.deferred())
             self._recovery.forget_point()
+
+    def _save_finish(self, reach: Callable[[], None], note_checkpoint: Callable[[], None]) -> None:
+        """Have the framework ``reach`` the training's end, and save it."""
+        if self._rounds is not None:
+            self._await_wishes()
+            self._rounds.finish()
+        reach()
+        if self._recovery.save(is_on_all_disks=True):
+            note_checkpoint()
+            if self._rounds is not None:
+                self._rounds.remove_replicas()
 
     # A failure
 
@@ -219,6 +402,7 @@ class RestartedTraining[P: SizePlan]:
                 try:
                     yield
                 except Exception:
+                    self._until_updated.close()
                     self._until_update.close()
                     if self._peers.has_lost_rank():
                         recovery.hand_over()
@@ -243,8 +427,18 @@ class RestartedTraining[P: SizePlan]:
                 f"The frozen weight {show_path(other[0])} is not the one that this run has trained with, "
                 "and its checkpoints do not hold it. Load the same base model, in the same precision."
             )
-        if point.place is Place.START and len(point.marks) == self._peers.size:
+        if point.place is Place.START and not self._is_resized(point):
             self._expected_losses = self._saved.losses
+
+    def _is_resized(self, point: Point) -> bool:
+        """Return whether a rank's steps have other batches than before the restart."""
+        return len(point.marks) != self._peers.size or self._progress.has_other_batches
+
+    def _load_replica(self, point: Point) -> None:
+        """Call it once the point is restored for the last time."""
+        assert self._saved is not None
+        if self._rounds is not None:
+            self._rounds.load(self._saved.tree / FRAMEWORK, point.step)
 
     def _say_left(self, own: dict[str, str]) -> None:
         left = {k: v for each in reversed(self._peers.gather(own)) for k, v in each.items()}

@@ -109,8 +109,7 @@ class ManagedOptimizer:
     @property
     def momentum(self) -> float:
         """The momentum, or Adam's first beta, of the first parameter group."""
-        group = self._optimizer.param_groups[0]
-        return float(group["betas"][0] if "betas" in group else group.get("momentum") or 0.0)
+        return read_momentum(self._optimizer)
 
     def step(
         self,
@@ -128,10 +127,7 @@ class ManagedOptimizer:
         self._check_new_groups()
         if self._needs_strides:
             self._restore_strides()
-        if momentum_factor != 1.0:
-            for state in self._optimizer.state.values():
-                if (buffer := state.get("momentum_buffer")) is not None:
-                    buffer.mul_(momentum_factor)
+        scale_momentum(self._optimizer, momentum_factor)
         rates, self._stepping = self.rates.scale(factor, multiplier), True
         try:
             (run or self._optimizer.step)()
@@ -485,3 +481,16 @@ def _undo_cast(loaded: Any, saved: Any) -> Any:
             return deque(items, saved.maxlen)
         return getattr(type(saved), "_make", type(saved))(items)
     return saved if isinstance(saved, str) else loaded
+
+
+def scale_momentum(optimizer: torch.optim.Optimizer, factor: float) -> None:
+    if factor != 1.0:
+        for state in optimizer.state.values():
+            if (buffer := state.get("momentum_buffer")) is not None:
+                buffer.mul_(factor)
+
+
+def read_momentum(optimizer: torch.optim.Optimizer) -> float:
+    """Return the first group's coefficient, or 0 if it has none."""
+    group = optimizer.param_groups[0]
+    return float(group["betas"][0] if "betas" in group else group.get("momentum") or 0.0)

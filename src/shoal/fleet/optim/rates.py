@@ -21,7 +21,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from shoal._support.torch_internals import STEPPED_MARK
-from shoal.errors import UsageError
 from shoal.fleet.optim.combined import list_wrapped
 from shoal.fleet.optim.schedulers import (
     SchedulerClock,
@@ -32,7 +31,7 @@ from shoal.fleet.script.advice import advise
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.state.codec import is_plain
 from shoal.fleet.state.script_place import ScriptPlace
-from shoal.scaling.recorded import Settings
+from shoal.scaling.recorded import Settings, write_settings
 
 logger = logging.getLogger(__name__)
 
@@ -155,24 +154,9 @@ class LearningRates:
             self.finder.search()
         rates = self._own_rates = self.unscaled()
         if self.imposed is not None:
-            rates = self._impose(self.imposed())
+            rates = write_settings(self._optimizer.param_groups, self.imposed())
         self._show([rate * factor * multiplier for rate in rates])
         return rates
-
-    def _impose(self, settings: Settings) -> list[float]:
-        """Write the settings other than the rates, and return the rates."""
-        self._add_new_groups()
-        groups = self._optimizer.param_groups
-        if len(settings) != len(groups):
-            raise UsageError(
-                f"The schedule has {len(settings)} parameter groups, but the optimizer has "
-                f"{len(groups)}. Run `shoal advise` on this script to record its own."
-            )
-        for group, values in zip(groups, settings, strict=True):
-            group.update({k: v for k, v in values.items() if k not in ("lr", "beta1")})
-            if "beta1" in values:
-                group["betas"] = (values["beta1"], *group["betas"][1:])
-        return [values["lr"] for values in settings]
 
     def unscale(self, rates: list[float]) -> None:
         if self.is_user_owned:

@@ -1,16 +1,18 @@
 """Which sizes an adapted trainer can have in restart mode, and when it may restart for new workers.
 
-Every step keeps the batches of the run's first size. So a size has to divide their number, which the
-ranks report once their trainer exists. The ``trainer`` event stores what they have reported.
+Unless the batch follows the workers, a size has to divide the number of a step's batches, which the ranks
+report once their trainer exists. The ``trainer`` event stores what they have reported.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from shoal._support.trainer_progress import TrainerProgress
 from shoal.launcher.membership.mode import Attempt, ModeService
 from shoal.launcher.outputs.display import count_workers
 
@@ -25,13 +27,20 @@ class TrainerFacts:
     Attributes:
         batches: What a size must divide. With several trainings, it divides the batches of each.
         global_batch, total_steps: Those of the latest training.
+        most_workers, is_growing: See ``TrainerProgress``.
         size_reason: Why the size cannot change, if it cannot.
     """
 
     batches: int = 0
     global_batch: int = 0
     total_steps: int = 0
+    most_workers: int = 0
+    is_growing: bool = False
     size_reason: str = ""
+
+
+def _is_changing(facts: TrainerFacts | TrainerProgress) -> bool:
+    return facts.is_growing or facts.most_workers > 0
 
 
 class TrainerSizes:
@@ -65,13 +74,19 @@ class TrainerSizes:
         # A restart passes through the script's finished trainings, whose batch may be another.
         is_latest = report.total_steps >= before.total_steps
         global_batch = report.batches * report.local_batch if is_latest else 0
+        latest = report if report.batches else before
+        # Another batch takes the place of the last, and so does the number of steps that it predicts.
+        has_changed = report.batches and (_is_changing(report) or _is_changing(before))
+        kept = TrainerFacts() if has_changed else before
         self._facts = TrainerFacts(
-            batches=math.gcd(before.batches, report.batches),
-            global_batch=global_batch or before.global_batch,
-            total_steps=max(before.total_steps, report.total_steps),
+            batches=0 if latest.most_workers else math.gcd(kept.batches, report.batches),
+            global_batch=0 if _is_changing(latest) else global_batch or before.global_batch,
+            total_steps=max(kept.total_steps, report.total_steps),
+            most_workers=latest.most_workers,
+            is_growing=latest.is_growing,
             size_reason=before.size_reason or report.size_reason,
         )
-        if report.wants_other_size:
+        if report.wants_other_size and not report.is_growing:
             self._refused.add(attempt.size)
         if attempt.has_stepped and attempt.size not in self._trained:
             is_first_other = set(self._trained) <= {self._first_size}
@@ -94,7 +109,8 @@ class TrainerSizes:
             has_had_first = self._first_size in self._trained
             sizes = {self._first_size, *([] if has_had_first else self._trained[-1:])}
         else:
-            candidates = range(self._replica_size, min(most, facts.batches or most) + 1)
+            largest = facts.batches or facts.most_workers or most
+            candidates = range(self._replica_size, min(most, largest) + 1)
             sizes = {n for n in candidates if not (facts.batches % n or n % self._replica_size)}
         return sorted(size for size in sizes - self._refused if size <= most)
 
@@ -109,6 +125,8 @@ class TrainerSizes:
         if facts.batches:
             replicas = " in whole replicas" if self._replica_size > 1 else ""
             return f"The workers share each step's batches evenly{replicas}, which takes {choices}."
+        if 0 < facts.most_workers < sys.maxsize:
+            return f"The batch's cap has room for {count_workers(facts.most_workers)}."
         if self._replica_size > 1:
             return f"Only whole replicas of {self._replica_size} workers train."
         return ""

@@ -55,12 +55,12 @@ def _wrap_trainer(package: Any, *, restarts: bool) -> None:
     @functools.wraps(fit)
     def fit_on_workers(trainer: Any, model: Any, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as stack:
-            if not is_elastic():
-                stack.enter_context(devices.training_on_workers(trainer, model))
-            if restarts and not is_elastic():
+            if not restarts:
+                stack.enter_context(devices.training_on_workers(trainer, model, may_grow=False))
+            elif not is_elastic():
                 # By name, because the launcher imports this module, and that one imports torch.
                 training = importlib.import_module(f"{__name__}.training")
-                stack.enter_context(training.restarting(trainer, package))
+                stack.enter_context(training.restarting(trainer, model, package))
             return fit(trainer, model, *args, **kwargs)
 
     _TRAINER.set(package.Trainer, "__init__", create_on_workers)

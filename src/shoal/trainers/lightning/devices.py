@@ -61,10 +61,14 @@ def _list_workers(strategy: Any) -> None:
 
 
 @contextmanager
-def training_on_workers(trainer: Any, module: Any) -> Iterator[None]:
-    """Give DDP to a ``Trainer`` for one device, if the run has several. It still evaluates whole data sets."""
+def training_on_workers(trainer: Any, module: Any, *, may_grow: bool) -> Iterator[None]:
+    """Give DDP to a ``Trainer`` for one device, if the run has several. It still evaluates whole data sets.
+
+    Args:
+        may_grow: The run has a batch policy, so its first size of 1 is not the script's.
+    """
     options = getattr(trainer, _OPTIONS, None)
-    if options is None or (worker_env.first_size or _count_workers()) == 1:
+    if options is None or ((worker_env.first_size or _count_workers()) == 1 and not may_grow):
         yield
         return
     if not hasattr(trainer.strategy, "num_processes"):

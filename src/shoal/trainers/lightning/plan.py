@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass, field
 from typing import Any
 
 from torch.nn import Parameter
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
+from shoal._support.worker_env import worker_env
+from shoal.errors import UsageError
 from shoal.trainers import tensors
 from shoal.trainers.objects import ScriptObjects
+from shoal.trainers.options import TrainerOptions
+from shoal.trainers.progress import Length
 from shoal.trainers.training import SizePlan
 
 _SAMPLED_STEPS = [2**power for power in range(21)]
@@ -21,12 +27,11 @@ class Plan(SizePlan):
     """Adds what a script may compute from its world size, and how the training has begun.
 
     Attributes:
-        local_batch, schedule: 0 and None, until the trainer has its loader and its schedulers.
+        schedule: None, until the trainer has its schedulers.
         checkpoint: The script's own ``ckpt_path``.
     """
 
     accumulation: int
-    local_batch: int = 0
     schedule: list[str] | None = None
     checkpoint: str | None = None
     started_ns: int = field(default_factory=time.time_ns)
@@ -57,6 +62,44 @@ def find_distributed_sampler(loader: Any) -> Any:
     kind = type(batches.sampler)
     is_lightnings = kind.__name__ == "DistributedSamplerWrapper" and "lightning" in kind.__module__
     return batches.sampler if kind is DistributedSampler or is_lightnings else None
+
+
+def read_batch_size(loader: Any) -> int:
+    """Return 0 if the loader does not tell."""
+    return getattr(getattr(loader, "batch_sampler", None), "batch_size", None) or 0
+
+
+def hold_batch(plan: Plan, options: TrainerOptions, loader: Any, trainer: Any) -> None:
+    """Give the plan the local batch, the size and the accumulation of the run's held batch."""
+    own = read_batch_size(tree_leaves(loader)[0])
+    if not own:
+        raise UsageError(
+            "A global batch needs a training loader with a batch_size. Set the Trainer's "
+            "accumulate_grad_batches instead."
+        )
+    first_size = worker_env.first_size or plan.size
+    plan.local_batch, plan.size, plan.accumulation = options.divide_batch(own, first_size)
+    if plan.local_batch != own and find_distributed_sampler(loader) is None:
+        raise UsageError(
+            f"The training loader makes its own batches of {own} samples. Give the run a global batch "
+            "that is always a multiple of that."
+        )
+    is_manual = not trainer.lightning_module.automatic_optimization
+    if is_manual and (plan.accumulation > 1 or options.growth):
+        raise UsageError(
+            "The module optimizes manually, so Lightning cannot accumulate its gradients. Omit the "
+            f"run's global batch, which is then {own * first_size}."
+        )
+
+
+def measure_length(trainer: Any, epoch_batches: int | None, step_batches: int) -> Length:
+    """Return the length of a training whose steps have ``step_batches``."""
+    max_steps = trainer.max_steps if trainer.max_steps >= 0 else None
+    if epoch_batches is not None and (trainer.max_epochs or 0) > 0:
+        steps = trainer.max_epochs * math.ceil(epoch_batches / step_batches)
+        if max_steps is None or steps <= max_steps:
+            return Length(epoch_batches=epoch_batches, steps=steps)
+    return Length(epoch_batches=epoch_batches, steps=max_steps, is_in_steps=max_steps is not None)
 
 
 def explain_fixed_size(trainer: Any) -> str:

@@ -29,6 +29,7 @@ from shoal.frameworks.attributes import patching
 from shoal.trainers import pickles
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators
+from shoal.trainers.lightning import devices
 from shoal.trainers.lightning import plan as plans
 from shoal.trainers.lightning import state as states
 from shoal.trainers.lightning.data import TrainingData
@@ -43,6 +44,7 @@ from shoal.trainers.lightning.resizing import FirstSizeSteps, shift_counters
 from shoal.trainers.logs import locate_records
 from shoal.trainers.marks import Mark
 from shoal.trainers.objects import MODEL, ScriptObjects
+from shoal.trainers.options import read_options
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Saved, ScriptRun
 from shoal.trainers.tensors import list_gradients, write_gradients
 from shoal.trainers.training import RestartedTraining, open_training, wrap
@@ -61,7 +63,7 @@ _OTHER_SCHEDULE = "The script computes its schedule from the world size."
 
 
 @contextmanager
-def restarting(trainer: Any, package: Any) -> Iterator[None]:
+def restarting(trainer: Any, module: Any, package: Any) -> Iterator[None]:
     """Enclose ``fit``. If the ranks change, the process exits instead of returning."""
     for names in private_names.RESTARTED_LIGHTNING[package.__name__]:
         names.check()
@@ -90,6 +92,8 @@ def restarting(trainer: Any, package: Any) -> Iterator[None]:
             return run(*args, **kwargs)
 
     with ExitStack() as outer:
+        may_grow = read_options().policy is not None
+        outer.enter_context(devices.training_on_workers(trainer, module, may_grow=may_grow))
         wrap(outer, trainer, "_run", run_with_restarts)
         yield
 
@@ -106,7 +110,11 @@ class Training(RestartedTraining[plans.Plan]):
         size = run.peers.size
         stored = saved and saved.point.common["plan"]
         plan = plans.make_plan(trainer, worker_env.first_size or size, size, stored)
-        super().__init__(run, saved, stack, plan, self._write_optimizers, is_sharded=False)
+        options = read_options()
+        super().__init__(run, saved, stack, options, plan, self._write_optimizers, is_sharded=False)
+        if options.overrides.max_steps is not None:
+            self._loop.max_steps = self._earlier_steps + options.overrides.max_steps
+            trainer.fit_loop.max_epochs = -1
 
         self._is_between_steps = True
         self._is_repeating = False
@@ -120,8 +128,10 @@ class Training(RestartedTraining[plans.Plan]):
         self._results: LoggedResults
         self._gathered: list[str] = saved.point.common["gathered"] if saved else []
         self._first_steps: FirstSizeSteps | None = None
-        if size != plan.size:
-            self._first_steps = FirstSizeSteps(trainer, plan, size, run.peers.rank, stack)
+        self._resumed_index = saved.point.common["epoch_steps"] if saved else 0
+        if size != plan.size or options.policy is not None:
+            parts = trainer, plan, self._progress, run.peers, stack
+            self._first_steps = FirstSizeSteps(*parts, self._see_loader)
         # Lightning's own handler of SIGTERM makes a collective, and then raises.
         stack.enter_context(
             patching(trainer._signal_connector, register_signal_handlers=lambda: None)
@@ -132,6 +142,13 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _count_own_steps(self) -> int:
         return self._trainer.global_step - self._earlier_steps
+
+    def _find_position(self) -> tuple[int, int]:
+        steps = self._loop.batch_progress.current.completed // self._trainer.accumulate_grad_batches
+        return self._trainer.current_epoch, steps
+
+    def _list_optimizers(self) -> list[Any]:
+        return self._trainer.optimizers
 
     def _write_optimizers(self, directory: Path) -> None:
         states.write_optimizers(self._trainer, self._objects, directory)
@@ -168,13 +185,21 @@ class Training(RestartedTraining[plans.Plan]):
         load(kept if is_kept else plan.checkpoint, *args, **kwargs)
         connector._ckpt_path = plan.checkpoint
 
+    def _see_loader(self, loader: Any) -> None:
+        if self._options.held_batch is not None:
+            plans.hold_batch(self._plan, self._options, loader, self._trainer)
+
+    def _convert_position(self, can_shift: bool) -> None:
+        if self._saved is not None and self._saved.point.place is not Place.BEGIN:
+            self._resumed_index = self._progress.resume(self._resumed_index, can_shift=can_shift)
+
     def _run_loop(self, run_stage: Callable[[], Any]) -> Any:
         """A tuner runs the loop before this, as a part of the set-up."""
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
         if states.has_sharded_optimizer(trainer):
             self._is_sharded = self._recovery.is_sharded = True
         if self._first_steps is not None:
-            self._first_steps.begin_loop()
+            self._first_steps.begin_loop(self._convert_position)
         self._files.watch_saves(self._stack)
         self._wrap(fit_loop, "setup_data", self._set_up_data)
         self._wrap(fit_loop, "on_run_start", self._begin_training)
@@ -189,6 +214,17 @@ class Training(RestartedTraining[plans.Plan]):
         self._wrap(trainer.strategy, "optimizer_step", self._update)
         self._wrap(self._loop.val_loop, "on_run_end", self._end_validation)
         self._wrap(fit_loop, "on_run_end", self._finish)
+        if self._options.changes_batch:
+            self._wrap(self._loop, "update_lr_schedulers", self._step_schedulers)
+        for callback in trainer.callbacks if self._options.changes_rates else ():
+            if isinstance(callback, self._package.callbacks.LearningRateMonitor):
+                self._wrap(callback, "on_train_batch_start", self._log_rates)
+                self._wrap(callback, "on_train_epoch_start", self._log_rates)
+        if self._options.sync is not None:
+            self._wrap(self._loop.val_loop, "run", self._run_on_output)
+            self._wrap(trainer, "save_checkpoint", self._run_on_output)
+            # With manual optimization, it would prepare DDP's sums in spite of `no_sync`.
+            self._wrap(trainer.strategy, "pre_backward", lambda *_: None)
         return run_stage()
 
     def _set_up_data(self, setup_data: Callable[[], None]) -> None:
@@ -198,6 +234,13 @@ class Training(RestartedTraining[plans.Plan]):
         start()
         trainer, saved = self._trainer, self._saved
         self._check_size()
+        if self._first_steps is None:
+            batches = trainer.fit_loop.max_batches * self._peers.size
+            total = None if math.isinf(batches) else batches
+            self._progress.length = plans.measure_length(trainer, total, self._plan.batches)
+        if (end_step := self._options.overrides.end_step) is not None:
+            self._loop.max_steps = self._earlier_steps + end_step
+        self._apply_options(trainer.lightning_module, trainer.strategy.model)
         self._objects = states.find_objects(trainer, self._package)
         self._attributes = Attributes(self._objects, states.list_optimized(trainer))
         self._recovery.attributes = self._attributes
@@ -220,8 +263,8 @@ class Training(RestartedTraining[plans.Plan]):
         self._report_steps()
 
     def _report_steps(self) -> None:
-        total = self._trainer.estimated_stepping_batches
-        self._report_start(total - self._earlier_steps if 0 < total < math.inf else 0)
+        last = self._predict_last_step(self._trainer.global_step, *self._find_position())
+        self._report_start(last - self._earlier_steps if last else 0)
 
     def _check_size(self) -> None:
         trainer, plan = self._trainer, self._plan
@@ -231,17 +274,18 @@ class Training(RestartedTraining[plans.Plan]):
         schedule = plans.sample_schedule(trainer)
         if plan.schedule is None:
             plan.schedule = schedule
-            batches = getattr(trainer.fit_loop._combined_loader.flattened[0], "batch_sampler", None)
-            plan.local_batch = getattr(batches, "batch_size", None) or 0
+            plan.local_batch = plans.read_batch_size(trainer.fit_loop._combined_loader.flattened[0])
         elif plan.schedule != schedule:
             self._refuse_size(_OTHER_SCHEDULE)
-        self._accept_size(plan.batches, plan.local_batch, reason)
+        self._accept_size(reason)
 
     # The loop
 
     def _begin_epoch(self, begin: Callable[[], None]) -> None:
         if self._pending is not None:
             return self._enter_epoch_again(self._pending, begin)
+        self._progress.end_epoch()
+        self._plan_rates(self._trainer.current_epoch, 0)
         begin()
 
     def _run_epoch(self, run: Callable[..., None], *args: Any) -> None:
@@ -270,13 +314,35 @@ class Training(RestartedTraining[plans.Plan]):
             self._is_between_steps = True
             has_only_ended_a_step = point is not None and point.place is Place.UPDATE
             self._is_first_step &= has_only_ended_a_step
-            if not self._is_sharded:
+            self._end_local_step(is_last=self._has_taken_last_step())
+            if self._marks_step and not self._is_sharded:
                 self._reach(Place.END, self._exchange())
+
+    def _has_taken_last_step(self) -> bool:
+        trainer = self._trainer
+        ends_epochs = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
+        return ends_epochs or 0 <= trainer.max_steps <= trainer.global_step
+
+    def _step_schedulers(
+        self, step: Callable[..., None], interval: str, update_plateau_schedulers: bool
+    ) -> None:
+        count = 1
+        is_paced = interval == "step" and not update_plateau_schedulers
+        if is_paced and not self._trainer.fit_loop._should_accumulate():
+            place = self._count_own_steps() - 1, *self._find_position()
+            count = self._progress.count_scheduler_steps(*place)
+        for _ in range(count):
+            step(interval, update_plateau_schedulers)
+
+    def _log_rates(self, log: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        assert self._rates is not None
+        with self._rates.showing(self._trainer.optimizers):
+            log(*args, **kwargs)
 
     @contextmanager
     def _watching_accumulation(self) -> Iterator[None]:
         """What a batch changes without an update, another accumulation would change more or less often."""
-        trainer, is_resized = self._trainer, self._first_steps is not None
+        trainer, is_resized = self._trainer, self._peers.size != self._plan.size
         number = self._loop.batch_progress.current.ready + 1
         accumulates = number % trainer.accumulate_grad_batches != 0
         is_watched = self._is_first_step or trainer.global_step % _WATCH_EVERY_STEPS == 0
@@ -292,19 +358,20 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _begin_step(self) -> None:
         trainer, plan = self._trainer, self._plan
-        if trainer.accumulate_grad_batches * self._peers.size != plan.batches:
-            if self._first_steps is not None:
+        if trainer.accumulate_grad_batches * self._peers.size != self._progress.batches:
+            if self._peers.size != plan.size:
                 self._recovery.save(is_on_all_disks=True)
                 self._refuse_size(_OTHER_ACCUMULATION)
             self._keep_size(_OTHER_ACCUMULATION)
         if reason := not plan.size_reason and explain_rank_scores(trainer, self._gathered):
             self._keep_size(reason)
         self._is_between_steps = False
+        self._start_step(self._reach_start, self._files.note_checkpoint)
+
+    def _reach_start(self) -> None:
         marks = self._exchange()
         self._warn_of_other_rates(marks)
         self._reach(Place.START, marks)
-        if self._recovery.start_step():
-            self._files.note_checkpoint()
 
     def _warn_of_other_rates(self, marks: list[Mark]) -> None:
         rates = list(dict.fromkeys(mark["schedule"]["rates"] for mark in marks))
@@ -332,14 +399,22 @@ class Training(RestartedTraining[plans.Plan]):
         self._note_loss(loss)
         return backward(loss, *args, **kwargs)
 
-    def _await_update(self, run_hooks_and_clip: Callable[..., None], *args: Any) -> None:
-        run_hooks_and_clip(*args)
+    def _await_update(
+        self, run_hooks_and_clip: Callable[..., None], model: Any, optimizer: Any
+    ) -> None:
+        if self._rounds is not None:
+            self._rounds.reduce_gradients(self._count_worker_samples())
+        run_hooks_and_clip(model, optimizer)
         self._updates += 1
-        if self._updates == 1:
+        if self._rounds is not None:
+            self._outputs = None
+            self._begin_local_update()
+        elif self._updates == 1:
             # This waits for the sums.
             losses = [float(loss.sum()) for loss in self._recovery.losses]
             self._marks = self._exchange({"losses": losses, "outputs": self._dump_outputs()})
             self._begin_update(self._marks)
+        self._scale_update(optimizer)
 
     def _dump_outputs(self) -> bytes:
         """Return nothing if the step could not go on from them."""
@@ -358,9 +433,10 @@ class Training(RestartedTraining[plans.Plan]):
         if self._is_repeating:
             return self._end_repeated_batch(closure)
         result = step(optimizer, closure, *args, **kwargs)
+        self._until_updated.close()
         marks = self._marks
         can_go_on = self._updates == 1 and all(mark["update"]["outputs"] for mark in marks)
-        if can_go_on and not self._is_sharded:
+        if can_go_on and not self._is_sharded and self._rounds is None:
             # The marks lack the draws of an optimizer that rounds at random.
             generators = read_global_generators(self._device)
             if generators.items() <= marks[self._peers.rank]["present"].items():
@@ -376,9 +452,9 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _finish(self, end: Callable[[], None]) -> None:
         """What follows may replace the weights, and the script's ending has no marks."""
-        self._reach(Place.FINISH, self._exchange())
-        if self._recovery.save(is_on_all_disks=True):
-            self._files.note_checkpoint()
+        self._save_finish(
+            lambda: self._reach(Place.FINISH, self._exchange()), self._files.note_checkpoint
+        )
         end()
         self._files.finish(self._plan.started_ns)
 
@@ -406,6 +482,7 @@ class Training(RestartedTraining[plans.Plan]):
             "plan": dict(vars(self._plan)),
             "settings": states.read_settings(trainer, self._package, self._objects),
             "gathered": self._gathered,
+            **self._describe_options(),
             "epoch_steps": math.ceil((self._loop.batch_idx + 1) / trainer.accumulate_grad_batches),
         }
         point = Point(place, self._count_steps() + (place is Place.UPDATE), marks, common)
@@ -453,8 +530,8 @@ class Training(RestartedTraining[plans.Plan]):
         assert self._data is not None
         self._until_batch.close()
         data, mark = self._data, self._find_mark(point)
-        is_resized = len(point.marks) != self._peers.size
-        count = self._count_batches(point) if is_resized else mark["position"]["count"]
+        is_resized = self._is_resized(point)
+        count = self._count_batches() if is_resized else mark["position"]["count"]
         if point.place is Place.UPDATE:
             self._restore(point)
         if count:
@@ -465,9 +542,9 @@ class Training(RestartedTraining[plans.Plan]):
             data.read_latest()
         self._arrive(point)
 
-    def _count_batches(self, point: Point) -> int:
-        """Return those that a present rank has had in the point's epoch."""
-        batches = point.common["epoch_steps"] * self._trainer.accumulate_grad_batches
+    def _count_batches(self) -> int:
+        """Return those that a present rank has had in the checkpoint's epoch."""
+        batches = self._resumed_index * self._trainer.accumulate_grad_batches
         return min(batches, self._trainer.fit_loop.max_batches)
 
     def _begin_repeated_batch(self, point: Point) -> None:
@@ -497,13 +574,14 @@ class Training(RestartedTraining[plans.Plan]):
         """Restore the point once more at its own place, since the loop has begun an epoch."""
         assert self._data is not None
         mark = self._find_mark(point)
-        if point.place is not Place.FINISH and len(point.marks) == self._peers.size:
+        if point.place is not Place.FINISH and not self._is_resized(point):
             ranks = enumerate(self._peers.gather(self._data.has_other_batch(mark)))
             self._report(
                 [f"rank {rank} has had another batch before it" for rank, has in ranks if has]
             )
         with keeping_totals(self._objects, self._attributes, point.marks, self._peers):
             self._restore(point)
+        self._load_replica(point)
         self._data.arrive(mark)
         self._pending = None
         self._report_steps()
@@ -513,10 +591,10 @@ class Training(RestartedTraining[plans.Plan]):
         trainer, peers, mark = self._trainer, self._peers, self._find_mark(point)
         with file_events.unobserved():
             tensors = self._saved.load_tensors()
-        if len(point.marks) == peers.size:
-            left = self._attributes.restore(mark["attributes"], tensors)
-        else:
+        if self._is_resized(point):
             left = self._restore_at_other_size(point, tensors)
+        else:
+            left = self._attributes.restore(mark["attributes"], tensors)
         self._files.localize_savers(min(peers.rank, len(point.marks) - 1))
         self._results.write([each["results"] for each in point.marks], peers.rank, peers.size)
         if has_settings:
@@ -532,10 +610,11 @@ class Training(RestartedTraining[plans.Plan]):
         own = {name: getattr(trainer, name) for name in _SIZE_SETTINGS}
         with patching(trainer, **own), patching(fit_loop, max_batches=fit_loop.max_batches):
             left = self._attributes.restore(self._find_mark(point)["attributes"], tensors)
-        progress, count = self._loop.batch_progress, self._count_batches(point)
+        progress, count = self._loop.batch_progress, self._count_batches()
         epochs = trainer.current_epoch - (point.place is Place.FINISH)
         vars(progress.current).update(shift_counters(progress.current, count))
-        vars(progress.total).update(
-            shift_counters(progress.total, epochs * fit_loop.max_batches + count)
-        )
+        steps = self._first_steps
+        length = fit_loop.max_batches if steps is None else steps.count_epoch_batches()
+        total = epochs * length + count if epochs else count
+        vars(progress.total).update(shift_counters(progress.total, total))
         return left

@@ -19,7 +19,7 @@ from accelerate.data_loader import (
 from torch.utils.data import DataLoader, IterableDataset
 
 from shoal.trainers.generators import read_global_generators
-from shoal.trainers.transformers.plan import Plan
+from shoal.trainers.progress import shift_batches
 
 OWN_LOADER = (
     "The trainer's own loader divides the data among the ranks, in a way that shoal cannot repeat."
@@ -75,7 +75,12 @@ class FirstSizeBatches(BatchSamplerShard):
     """One rank's share of the batches that ``first_size`` ranks would get, in steps of ``step_batches``.
 
     Accelerate would pad or drop an epoch's end for the present size.
+
+    Attributes:
+        shift: See :mod:`shoal.trainers.progress`.
     """
+
+    shift = 0
 
     def __init__(
         self,
@@ -102,11 +107,16 @@ class FirstSizeBatches(BatchSamplerShard):
         return size * len(BatchSamplerShard(self.batch_sampler, size, 0, even_batches=is_even))
 
     def __len__(self) -> int:
-        return math.ceil(self.count_first_batches() / self.num_processes)
+        return math.ceil((self.shift + self.count_first_batches()) / self.num_processes)
 
     def __iter__(self) -> Generator[Batch]:
         first = list_first_batches(self.batch_sampler, self._first_size, is_even=self.even_batches)
-        yield from _share(first, self._step_batches, self.num_processes, self.process_index)
+        yield from _share(
+            shift_batches(first, self.shift),
+            self._step_batches,
+            self.num_processes,
+            self.process_index,
+        )
 
 
 # A loader whose own sampler takes its rank's share
@@ -126,13 +136,21 @@ class OwnSamplerBatches:
         samplers: Their batch samplers.
     """
 
+    shift = 0
+
     def __init__(
-        self, make_loader: Callable[[], Any], as_rank: AsRank, plan: Plan, size: int, rank: int
+        self,
+        make_loader: Callable[[], Any],
+        as_rank: AsRank,
+        first_size: int,
+        step_batches: int,
+        size: int,
+        rank: int,
     ) -> None:
         self._as_rank = as_rank
-        self._share = functools.partial(_share, step_batches=plan.batches, size=size, rank=rank)
+        self._share = functools.partial(_share, step_batches=step_batches, size=size, rank=rank)
         self._size = size
-        self._loaders = [self._call(first, make_loader) for first in range(plan.size)]
+        self._loaders = [self._call(first, make_loader) for first in range(first_size)]
         self.samplers = [loader.batch_sampler for loader in self._loaders]
 
     def _call(self, rank: int, function: Callable[..., Any], *args: Any) -> Any:
@@ -169,10 +187,10 @@ class OwnSamplerBatches:
         return len(self.samplers) * self._call(0, len, self.samplers[0])
 
     def __len__(self) -> int:
-        return math.ceil(self.count_first_batches() / self._size)
+        return math.ceil((self.shift + self.count_first_batches()) / self._size)
 
     def __iter__(self) -> Iterator[Batch]:
-        return self._share(self._list_first_batches())
+        return self._share(shift_batches(self._list_first_batches(), self.shift))
 
     def _list_first_batches(self) -> Iterator[Batch]:
         return _interleave(list(map(self._list_batches, range(len(self.samplers)))))

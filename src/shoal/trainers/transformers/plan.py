@@ -9,6 +9,8 @@ from typing import Any
 from torch.distributed.tensor import DTensor
 
 from shoal._support.created_files import digest_arguments
+from shoal.errors import UsageError
+from shoal.trainers.options import TrainerOptions
 from shoal.trainers.training import SizePlan
 
 # A script may compute these from its world size.
@@ -41,17 +43,33 @@ class Plan(SizePlan):
         return self.size * self.arguments["gradient_accumulation_steps"]
 
 
+def set_arguments(trainer: Any, options: TrainerOptions, first_size: int) -> int:
+    """Give the trainer the run's length and held batch, and return the size for which they are set."""
+    args = trainer.args
+    if trainer.is_deepspeed_enabled and (options.policy or options.changes_rates):
+        raise UsageError(
+            "DeepSpeed has its own batch and rates, which shoal's options cannot change. Set them in its "
+            "configuration."
+        )
+    args.max_steps = options.overrides.max_steps or args.max_steps
+    if options.held_batch is None:
+        return first_size
+    local_batch, size, accumulation = options.divide_batch(args.train_batch_size, first_size)
+    args.per_device_train_batch_size = trainer._train_batch_size = local_batch
+    args.gradient_accumulation_steps = accumulation
+    return size
+
+
 def make_plan(args: Any, first_size: int, size: int, stored: dict[str, Any] | None) -> Plan:
     """Return the stored plan, with what the user has changed since."""
     arguments = {name: getattr(args, name) for name in _PLANNED_ARGUMENTS if hasattr(args, name)}
     command = digest_arguments(sys.argv)
-    if stored is None:
-        return Plan(size=first_size, command=command, arguments=arguments)
-    plan = Plan(**stored)
+    plan = Plan(**stored) if stored else Plan(size=first_size, command=command, arguments=arguments)
     if size != plan.size:  # The position in the data counts the first batches.
         arguments |= {name: plan.arguments[name] for name in _PLANNED_ARGUMENTS[:2]}
     if size == plan.size or command != plan.command:
         plan.command, plan.arguments, plan.steps = command, arguments, None
+    plan.local_batch = plan.arguments["per_device_train_batch_size"]
     return plan
 
 

@@ -11,6 +11,8 @@ update and its hooks, gets the marks at their place, and runs what follows by it
 from __future__ import annotations
 
 import functools
+import inspect
+import math
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -21,7 +23,7 @@ from typing import Any
 import torch
 from transformers import trainer as trainer_module
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import get_last_checkpoint
+from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from shoal._support import file_events, private_names
 from shoal._support.trainer_progress import trainer_link
@@ -32,6 +34,8 @@ from shoal.trainers import first_step
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark
+from shoal.trainers.options import read_options
+from shoal.trainers.progress import Length
 from shoal.trainers.readings import set_batch_sampler
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Saved, ScriptRun
 from shoal.trainers.tensors import list_gradients, write_gradients
@@ -70,9 +74,11 @@ class Training(RestartedTraining[plans.Plan]):
         self._trainer = trainer
         size, is_sharded = run.peers.size, plans.is_sharded(trainer)
         stored = saved and saved.point.common["plan"]
-        plan = plans.make_plan(trainer.args, worker_env.first_size or size, size, stored)
+        options = read_options()
+        first_size = plans.set_arguments(trainer, options, worker_env.first_size or size)
+        plan = plans.make_plan(trainer.args, first_size, size, stored)
         write = functools.partial(states.write_checkpoint, trainer, is_sharded=is_sharded)
-        super().__init__(run, saved, stack, plan, write, is_sharded=is_sharded)
+        super().__init__(run, saved, stack, options, plan, write, is_sharded=is_sharded)
 
         self._is_muted = False
         self._epoch = -1
@@ -86,6 +92,8 @@ class Training(RestartedTraining[plans.Plan]):
         self._first_batches: batches.FirstSizeBatches | batches.OwnSamplerBatches | None = None
         self._until_epoch = stack.enter_context(ExitStack())
         self._until_fetch = stack.enter_context(ExitStack())
+        self._until_step_end = stack.enter_context(ExitStack())
+        self._last_step = 0
         self._files: TrainerFiles
         self._data: TrainingData
 
@@ -103,10 +111,18 @@ class Training(RestartedTraining[plans.Plan]):
         self._wrap(trainer.accelerator, "backward", self._backward)
         self._wrap(trainer, "get_batch_samples", self._fetch)
         self._wrap(trainer, "training_step", self._run_pass)
-        self._wrap(trainer, "_init_training_state", self._find_position)
+        self._wrap(trainer, "set_initial_training_values", self._measure_length)
+        self._wrap(trainer, "_init_training_state", self._choose_position)
         self._wrap(trainer, "_get_grad_norm", self._keep_norm)
         self._wrap(trainer, "_save_checkpoint", self._record_save)
         self._wrap(trainer, "_finalize_training", self._finish)
+        if self._options.policy is not None:
+            self._wrap(trainer, "_run_epoch", self._run_shifted_epoch)
+        if self._options.changes_rates:
+            self._wrap(trainer, "_get_learning_rate", self._read_applied_rate)
+        if self._options.sync is not None:
+            self._wrap(trainer, "evaluate", self._run_on_output)
+            self._stack.enter_context(patching(trainer.args, average_tokens_across_devices=False))
         if saved is not None and saved.point.place is not Place.BEGIN:
             self._check_sharding(saved.point.common["is_sharded"])
             if not self._is_sharded:
@@ -154,17 +170,22 @@ class Training(RestartedTraining[plans.Plan]):
     def _fit_to_size(self) -> None:
         trainer, plan, size = self._trainer, self._plan, self._peers.size
         reason = plans.explain_fixed_size(trainer, has_replicas=worker_env.is_sharded_run)
-        self._accept_size(plan.batches, plan.arguments["per_device_train_batch_size"], reason)
-        if size == plan.size:
+        self._accept_size(reason)
+        if size == plan.size and not (
+            self._options.changes_batch or self._progress.has_other_batches
+        ):
             return
         vars(trainer.args).update(plan.arguments)  # The script may save them after its training.
-        self._stack.enter_context(arguments.accumulating(trainer.args, plan.batches // size))
+        accumulation = self._progress.batches // size
+        self._stack.enter_context(arguments.accumulating(trainer.args, accumulation))
         self._stack.enter_context(
             patching(trainer, _train_batch_size=trainer.args.train_batch_size)
         )
-        self._wrap(trainer, "get_train_dataloader", self._make_first_loader)
-        arguments.save_first_size(plan.size)
-        evaluation.keep_first_losses(plan.size)
+        if size != plan.size or not plan.size_reason:
+            self._wrap(trainer, "get_train_dataloader", self._make_first_loader)
+        if size != plan.size:
+            arguments.save_first_size(plan.size)
+            evaluation.keep_first_losses(plan.size)
 
     def _make_first_loader(self, make_loader: Callable[[], Any], *more: Any, **named: Any) -> Any:
         if more or named:  # as the batches that a tool's own resume skips
@@ -178,9 +199,9 @@ class Training(RestartedTraining[plans.Plan]):
         if (whole := batches.find_whole_sampler(loader, peers.size)) is not None:
             is_even = self._trainer.accelerator.even_batches
             self._first_batches = batches.FirstSizeBatches(
-                whole, plan.size, plan.batches, peers.size, peers.rank, is_even=is_even
+                whole, plan.size, self._progress.batches, peers.size, peers.rank, is_even=is_even
             )
-        elif batches.has_own_sampler(loader):
+        elif batches.has_own_sampler(loader) and peers.size != plan.size:
             self._first_batches = self._repeat_own_samplers(make_loader, loader)
             vars(loader)["sampler"] = self._first_batches  # A callback may call its `set_epoch`.
         if self._first_batches is not None:
@@ -190,7 +211,7 @@ class Training(RestartedTraining[plans.Plan]):
     def _repeat_own_samplers(self, make_loader: Callable[[], Any], loader: Any) -> Any:
         plan, peers = self._plan, self._peers
         as_rank = functools.partial(states.as_rank, self._trainer, size=plan.size)
-        parts = make_loader, as_rank, plan, peers.size, peers.rank
+        parts = make_loader, as_rank, plan.size, self._progress.batches, peers.size, peers.rank
         try:
             if batches.OwnSamplerBatches(*parts).divide_as(loader, self._trainer):
                 return batches.OwnSamplerBatches(*parts)
@@ -198,7 +219,23 @@ class Training(RestartedTraining[plans.Plan]):
             self._refuse_size(f"{batches.OWN_LOADER} For another rank it raises {error!r}.")
         self._refuse_size(batches.OWN_LOADER)
 
-    def _find_position(
+    def _measure_length(self, measure: Callable[..., Any], args: Any, loader: Any) -> Any:
+        """While the batch may change, the trainer plans its schedules for the reference steps."""
+        epochs, *others, epoch_batches, max_steps = measure(args, loader)
+        total = epoch_batches * self._peers.size if has_length(loader) else None
+        if self._first_batches is not None:
+            total = self._first_batches.count_first_batches()
+        if self._options.changes_batch and args.max_steps > 0:
+            # The steps before the restart may have taken more epochs than these would.
+            epochs += self._saved.point.common.get("position", [0])[0] + 1 if self._saved else 0
+        elif self._options.changes_batch and total is not None:
+            max_steps = math.ceil(args.num_train_epochs * math.ceil(total / self._plan.batches))
+        self._progress.length = Length(
+            epoch_batches=total, steps=max_steps, is_in_steps=args.max_steps > 0
+        )
+        return epochs, *others, epoch_batches, max_steps
+
+    def _choose_position(
         self,
         create_state: Callable[..., tuple[int, int]],
         max_steps: int,
@@ -209,33 +246,53 @@ class Training(RestartedTraining[plans.Plan]):
     ) -> tuple[int, int]:
         """Return the epoch, and the batches to skip. ``Trainer`` would derive both from its step."""
         plan, saved = self._plan, self._saved
-        if plan.steps not in (None, (epoch_steps, max_steps)) and self._peers.size != plan.size:
+        is_resized = self._peers.size != plan.size and self._options.policy is None
+        if is_resized and plan.steps not in (None, (epoch_steps, max_steps)):
             self._refuse_size("The trainer's loader has another number of steps at another size.")
         plan.steps = epoch_steps, max_steps
         accumulation = self._trainer.args.gradient_accumulation_steps
         if saved is None or saved.point.place is Place.BEGIN:
             epoch, skipped = create_state(max_steps, epoch_steps, epochs, checkpoint, *args)
             self._epoch, self._index = epoch - 1, skipped // accumulation
+            self._set_last_step(self._count_own_steps(), epoch, self._index)
             return epoch, skipped
         if plan.state is not None:
             with file_events.unobserved():
                 (saved.tree / TRAINER_STATE_NAME).write_text(plan.state)
         create_state(max_steps, epoch_steps, epochs, plan.state and str(saved.tree), *args)
         point = self._pending = saved.point
-        epoch, self._index = point.common["position"]
+        epoch, index = point.common["position"]
+        repeats = point.place in (Place.UPDATE, Place.END)
+        index = self._progress.resume(index + repeats, can_shift=self._first_batches is not None)
+        step = point.step - self._run.steps
+        self._set_last_step(step, epoch, index)
+        self._index = index - repeats
         if point.place is Place.FINISH:
-            if not self._is_extended(saved, max_steps):
+            is_complete = step >= point.common["last_step"]
+            if saved.is_past or not (is_complete and self._last_step > step):
                 return sys.maxsize, 0
-            if self._index >= epoch_steps:
+            if self._progress.locate(index) == self._progress.length.epoch_batches:
                 epoch, self._index = epoch + 1, 0
+                self._progress.end_epoch()
         self._epoch = epoch - 1
         return epoch, self._index * accumulation
 
-    def _is_extended(self, saved: Saved, max_steps: int) -> bool:
-        """Return whether the training had taken all its steps, and the user now asks for more."""
-        planned = saved.point.common["plan"]["steps"][1]
-        is_complete = saved.point.step - self._run.steps >= planned
-        return is_complete and max_steps > planned and not saved.is_past
+    def _set_last_step(self, step: int, epoch: int, index: int) -> None:
+        self._last_step = self._predict_last_step(step, epoch, index) or 0
+        self._trainer.state.max_steps = self._last_step
+
+    def _run_shifted_epoch(self, run: Callable[..., None], **arguments: Any) -> None:
+        """Tell the loop how long this epoch is, with the batches that it counts as trained."""
+        accumulation = self._trainer.args.gradient_accumulation_steps
+        if self._first_batches is not None:
+            arguments["steps_in_epoch"] = len(self._first_batches)
+        elif self._progress.length.epoch_batches is None:
+            arguments["steps_in_epoch"] += self._index * accumulation
+        epoch_steps = math.ceil(arguments["steps_in_epoch"] / accumulation)
+        run(**arguments | {"num_update_steps_per_epoch": epoch_steps})
+
+    def _read_applied_rate(self, read: Callable[[], float]) -> float:
+        return read() if self._rates is None else self._rates.scale(read())
 
     # The callbacks
 
@@ -253,6 +310,7 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _begin_training(self) -> None:
         trainer = self._trainer
+        self._apply_options(trainer.model, trainer.model_wrapped)
         self._objects = states.find_objects(trainer, is_sharded=self._is_sharded)
         optimized = [each for group in trainer.optimizer.param_groups for each in group["params"]]
         self._attributes = self._recovery.attributes = Attributes(self._objects, optimized)
@@ -272,6 +330,10 @@ class Training(RestartedTraining[plans.Plan]):
     def _begin_epoch(self) -> None:
         self._epoch += 1
         self._until_epoch.close()
+        if self._pending is None:
+            self._progress.end_epoch()
+        if self._first_batches is not None:
+            self._first_batches.shift = self._progress.shift
         if (point := self._pending) is None:
             self._data.begin_epoch()
             return
@@ -302,9 +364,9 @@ class Training(RestartedTraining[plans.Plan]):
                 return self._begin_repeated_step(point)
             self._arrive(point)
         self._common = {"position": (self._epoch, self._index)}
-        self._reach(Place.START, self._exchange())
-        if self._recovery.start_step():
-            self._files.note_checkpoint()
+        self._start_step(
+            lambda: self._reach(Place.START, self._exchange()), self._files.note_checkpoint
+        )
 
     def _run_pass(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._is_muted:
@@ -313,7 +375,10 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
         self._note_loss(loss)
-        return backward(loss, **kwargs)
+        result = backward(loss, **kwargs)
+        if self._rounds is not None and self._trainer.accelerator.sync_gradients:
+            self._rounds.reduce_gradients(self._count_worker_samples())
+        return result
 
     def _keep_norm(self, get_norm: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The loop logs the norm from a variable of its own."""
@@ -327,11 +392,16 @@ class Training(RestartedTraining[plans.Plan]):
         norm = None if self._norm is None else float(self._norm)
         losses = [float(loss) for loss in self._recovery.losses]  # This waits for the sums.
         self._update = {"norm": norm, "losses": losses}
-        self._marks = self._exchange()
-        self._begin_update(self._marks)
+        if self._rounds is None:
+            self._marks = self._exchange()
+            self._begin_update(self._marks)
+        else:
+            self._begin_local_update()
+        self._scale_update(self._trainer.optimizer)
 
     def _note_update(self) -> None:
         trainer = self._trainer
+        self._until_updated.close()
         self._is_first_step &= self._is_muted
         if (point := self._pending) is not None:
             self._until_update.close()
@@ -342,29 +412,44 @@ class Training(RestartedTraining[plans.Plan]):
         is_skipped = trainer.accelerator.optimizer_step_was_skipped
         self._common = self._common | {"update": (rates, is_skipped)}
         # The marks lack the draws of an optimizer that rounds at random.
-        generators = self._marks[self._peers.rank]["generators"]
-        if read_global_generators(trainer.args.device) == generators:
-            self._reach(Place.UPDATE, self._marks)
+        if self._rounds is None:
+            generators = self._marks[self._peers.rank]["generators"]
+            if read_global_generators(trainer.args.device) == generators:
+                self._reach(Place.UPDATE, self._marks)
         self._until_update.close()
 
-    def _count_epochs(self) -> None:
-        """The loop counts the present batches, of which an epoch's last step may have more."""
+    def _pace_scheduler(self) -> None:
+        """The loop is about to step its scheduler once, unless that waits for a metric."""
+        trainer = self._trainer
+        if self._is_muted or not self._options.changes_batch:
+            return
+        steps = self._progress.count_scheduler_steps(
+            self._count_own_steps(), *self._find_position()
+        )
+        if steps != 1 and "metrics" not in inspect.signature(trainer.lr_scheduler.step).parameters:
+            paced = _PacedScheduler(trainer.lr_scheduler, steps)
+            self._until_step_end.enter_context(patching(trainer, lr_scheduler=paced))
+
+    def _count_step(self) -> None:
+        self._until_step_end.close()
+        state = self._trainer.state
+        # The loop counts the present batches, of which an epoch's last step may have more.
         if self._first_batches is not None:
-            share = (
-                (self._index + 1) * self._plan.batches / self._first_batches.count_first_batches()
-            )
-            self._trainer.state.epoch = self._epoch + min(share, 1.0)
+            total = self._first_batches.count_first_batches()
+            state.epoch = self._epoch + self._progress.locate(self._index + 1) / total
+        if not self._is_muted:
+            self._end_local_step(is_last=state.global_step >= state.max_steps)
 
     def _end_step(self) -> None:
         if (point := self._pending) is not None:
             self._arrive(point)
-        elif not self._is_sharded:
+        elif self._marks_step and not self._is_sharded:
             self._reach(Place.END, self._exchange())
         self._index += 1
 
     def _record_save(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         with self._files.saving():
-            save(*args, **kwargs)
+            self._run_on_output(save, *args, **kwargs)
 
     def _end_save(self) -> None:
         self._files.after_save()
@@ -375,9 +460,9 @@ class Training(RestartedTraining[plans.Plan]):
         if self._pending is None:
             position = self._epoch, self._ended_index
             self._common = {"position": position}
-            self._reach(Place.FINISH, self._exchange())
-            if self._recovery.save(is_on_all_disks=True):
-                self._files.note_checkpoint()
+            self._save_finish(
+                lambda: self._reach(Place.FINISH, self._exchange()), self._files.note_checkpoint
+            )
         else:
             self._files.begin()
         self._files.finish()
@@ -387,6 +472,12 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _count_own_steps(self) -> int:
         return self._trainer.state.global_step
+
+    def _find_position(self) -> tuple[int, int]:
+        return self._epoch, self._index
+
+    def _list_optimizers(self) -> list[Any]:
+        return [self._trainer.optimizer]
 
     def _exchange(self) -> list[Mark]:
         trainer = self._trainer
@@ -404,6 +495,7 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _reach(self, place: Place, marks: list[Mark]) -> None:
         common = self._common | {"plan": dict(vars(self._plan)), "is_sharded": self._is_sharded}
+        common |= self._describe_options() | {"last_step": self._last_step}
         if place is Place.UPDATE:
             point = Point(place, self._count_steps() + 1, marks, common)
             self._recovery.reach(point, list_gradients(self._trainer.model))
@@ -418,8 +510,13 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _find_readings(self, point: Point) -> Mark:
         mark = self._find_mark(point)
-        if point.place is not Place.FINISH:
+        if point.place is not Place.FINISH and not self._is_resized(point):
             return mark
+        if point.place is not Place.FINISH:
+            # A sampler draws its order for the epoch's first batch, from the epoch's reading.
+            skipped = self._index * self._trainer.args.gradient_accumulation_steps
+            first_reading = {0: "fetch", 1: "ahead"}.get(skipped)
+            return mark | {first_reading: {}} if first_reading else mark
         return {"epoch": mark.get("epoch", {}) if self._index else {}, "ahead": {}, "fetch": {}}
 
     def _resume_training(self, point: Point) -> None:
@@ -439,6 +536,7 @@ class Training(RestartedTraining[plans.Plan]):
         with file_events.unobserved():
             tensors = self._saved.load_tensors()
         left = self._attributes.restore(mark["attributes"], tensors)
+        trainer.state.max_steps = self._last_step
         totals = [each["totals"] for each in point.marks]
         states.write_totals(trainer, totals, peers.rank, peers.size)
         if point.place is Place.UPDATE:
@@ -455,6 +553,7 @@ class Training(RestartedTraining[plans.Plan]):
         with patching(state, best_model_checkpoint=state.best_model_checkpoint):  # this machine's
             if point.place is not Place.FINISH:
                 self._restore(point)
+        self._load_replica(point)
         self._pending = None
         self._is_muted = False
 
@@ -463,7 +562,7 @@ class Training(RestartedTraining[plans.Plan]):
         skipped = self._index * self._trainer.args.gradient_accumulation_steps
         data.go_past(iterator, readings, skipped)
         result = data.fetch(fetch, iterator)
-        if point.place is Place.FINISH:
+        if point.place is Place.FINISH or self._progress.has_other_batches:
             return result
         differences = self._compare_batches(point)
         is_resized = len(point.marks) != self._peers.size
@@ -507,15 +606,31 @@ class Training(RestartedTraining[plans.Plan]):
             states.write_rates(self._trainer, self._objects, point.common["update"][0])
 
 
+class _PacedScheduler:
+    """Takes ``steps`` steps for one."""
+
+    def __init__(self, scheduler: Any, steps: int) -> None:
+        self._scheduler = scheduler
+        self._steps = steps
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._scheduler, name)
+
+    def step(self) -> None:
+        for _ in range(self._steps):
+            self._scheduler.step()
+
+
 _BEFORE_HOOKS: dict[str, Callable[[Training], None]] = {
     "on_step_begin": Training._begin_step,
     "on_optimizer_step": Training._note_update,
-    "on_step_end": Training._count_epochs,
+    "on_step_end": Training._count_step,
 }
 _AFTER_HOOKS: dict[str, Callable[[Training], None]] = {
     "on_train_begin": Training._begin_training,
     "on_epoch_begin": Training._begin_epoch,
     "on_pre_optimizer_step": Training._await_update,
+    "on_optimizer_step": Training._pace_scheduler,
     "on_step_end": Training._end_step,
     "on_save": Training._end_save,
     "on_epoch_end": Training._end_epoch,

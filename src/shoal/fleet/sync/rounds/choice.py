@@ -15,8 +15,10 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from shoal.distributed.control.overrides import format_sync, parse_sync
 from shoal.sync.base import SyncRule
 from shoal.sync.periodic import PeriodicRule
+from shoal.sync.shortfall import find_shortfall
 
 
 class RuleChoice:
@@ -60,6 +62,45 @@ class RuleChoice:
             self._open_rule is not None and key in self._open_rule.left_out and key in self.settings
         )
 
+    def describe(
+        self,
+        option: str | None,
+        updates: int | None,
+        replicas: int,
+        *,
+        unit: str = "worker",
+        is_new: bool = True,
+    ) -> str:
+        """Say what the run trains with. ``option`` is its ``--sync``, unless the script has the rule."""
+        if not is_new:
+            reason = "which the run has chosen"
+        elif updates is None:
+            reason = "since the run's length is unknown"
+        else:
+            reason = f"chosen for {updates:,} updates on {replicas} {unit}{'s' * (replicas != 1)}"
+        if option is None:
+            rule = f"{type(self.rule).__name__} at {_format_arguments(self.settings)}"
+        else:
+            name, given = parse_sync(option)
+            rule = f"--sync {format_sync(name, self.settings | given)}"
+        return f"Training with {rule}, {reason}."
+
+    def describe_shortfall(self, option: str | None, updates: int | None, replicas: int) -> str:
+        """Say why the run has too few rounds and what to use instead, or return an empty string."""
+        if updates is None or replicas == 1:
+            return ""
+        if (shortfall := find_shortfall(self.rule, updates=updates, workers=replicas)) is None:
+            return ""
+        settings = dict(shortfall.better)
+        if self.has_chosen("output"):  # A given pull would end that choice.
+            settings["output"] = self.settings["output"]
+        if option is None:
+            advice = f"Pass {_format_arguments(settings)} to {type(self.rule).__name__}."
+        else:
+            name, given = parse_sync(option)
+            advice = f"Use --sync {format_sync(name, given | settings)}."
+        return f"{shortfall.problem} {advice}"
+
     def encode(self) -> str:
         """Return the choice for a sync point, or "" if there is none."""
         return json.dumps(self.settings) if self.is_made and self.settings else ""
@@ -76,3 +117,7 @@ class RuleChoice:
         """Load the run's choice. A run that has stored none has trained with the papers' values."""
         values = values or {"settings": {}, "is_made": True}
         self.take(values["settings"], is_final=values["is_made"])
+
+
+def _format_arguments(settings: dict[str, Any]) -> str:
+    return ", ".join(f"{key}={value!r}" for key, value in settings.items())

@@ -536,6 +536,17 @@ class SyncDriver:
         self._move_to_device()
         self.score.reset()
 
+    def read_row_state(self) -> dict[str, Tensor]:
+        """Return what the rule keeps for this replica alone, which :meth:`state_dict` may leave out."""
+        names = (entry.name for entry in fields(self._state) if "rows" in entry.metadata)
+        return {name: value for name in names if (value := getattr(self._state, name)) is not None}
+
+    def load_row_state(self, values: Mapping[str, Tensor]) -> None:
+        """After :meth:`load_state_dict`, continue as that replica and not as a joiner."""
+        self._state = replace(self._state, **values)
+        self._move_to_device()
+        self._awaits_admission = False
+
     def own_score(self) -> float:
         """Return this worker's score for choosing the output model."""
         return self.score.for_output_model(shards=self.shards)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
+from typing import Any
 
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.fleet.recorder import RunRecorder
@@ -42,6 +43,23 @@ class ExclusionWatch:
                     )
 
 
+def list_round_rows(
+    events: tuple[Event, ...],
+    names: dict[int, str],
+    *,
+    payload: Mapping[LinkClass, int],
+    is_primary: bool,
+) -> Iterator[dict[str, Any]]:
+    """Yield the log's rows for a round's events. Only the primary has those that all workers share."""
+    for event in events:
+        if event.kind in ("round", "lock_in") and not is_primary:
+            continue
+        row = event_row(event, names)
+        if event.kind == "round":
+            row |= {"payload_bytes": sum(payload.values()), "payload_by_link": dict(payload)}
+        yield row
+
+
 def log_round(
     recorder: RunRecorder,
     events: tuple[Event, ...],
@@ -50,13 +68,7 @@ def log_round(
     payload: Mapping[LinkClass, int],
     is_primary: bool,
 ) -> None:
-    """Log a round's events. Only the primary logs those that all workers share."""
-    for event in events:
-        if event.kind in ("round", "lock_in") and not is_primary:
-            continue
-        row = event_row(event, names)
-        if event.kind == "round":
-            row |= {"payload_bytes": sum(payload.values()), "payload_by_link": dict(payload)}
+    for row in list_round_rows(events, names, payload=payload, is_primary=is_primary):
         recorder.event(row)
 
 
@@ -79,28 +91,35 @@ def log_pull(recorder: RunRecorder, rounds: SyncDriver, *, lr: float, step: int)
         recorder.notify(row, f"{whose}{scalings} at lr {lr:g}")
 
 
+def describe_totals(rounds: SyncDriver) -> dict[str, Any]:
+    """Return the rounds' totals and the fleet's total payload, as fields of the event ``rounds``."""
+    totals = rounds.traffic
+    return {
+        "rule": rounds.rule.name,
+        "count": None if rounds.rule.period is None else rounds.totals.count,
+        "round_bytes": rounds.totals.payload_bytes,
+        "round_seconds": round(rounds.totals.seconds, 4),
+        "training_seconds": round(rounds.totals.training_seconds, 4),
+        "payload_bytes": totals.total_bytes(),
+        "payload_by_link": dict(totals.payload_bytes),
+        "payload_by_kind": dict(totals.sent_bytes),
+        "weights_sent_bytes": rounds.transport.sent_bytes,
+        "weights_received_bytes": rounds.transport.received_bytes,
+        "weights_shared_bytes": rounds.transport.shared_bytes,
+    }
+
+
 def log_totals(
     recorder: RunRecorder, rounds: SyncDriver, meter: SocketMeter, *, step: int, trigger: str
 ) -> None:
-    """Log the rounds' totals, the fleet's total payload and this worker's socket bytes."""
-    totals = rounds.traffic
+    """Log the totals, with this worker's socket bytes."""
     recorder.event(
         {
             "kind": "rounds",
             "step": step,
-            "rule": rounds.rule.name,
             "trigger": trigger,
-            "count": None if rounds.rule.period is None else rounds.totals.count,
-            "round_bytes": rounds.totals.payload_bytes,
-            "round_seconds": round(rounds.totals.seconds, 4),
-            "training_seconds": round(rounds.totals.training_seconds, 4),
-            "payload_bytes": totals.total_bytes(),
-            "payload_by_link": dict(totals.payload_bytes),
-            "payload_by_kind": dict(totals.sent_bytes),
+            **describe_totals(rounds),
             "socket_sent_bytes": meter.look().total,
-            "weights_sent_bytes": rounds.transport.sent_bytes,
-            "weights_received_bytes": rounds.transport.received_bytes,
-            "weights_shared_bytes": rounds.transport.shared_bytes,
             "seconds_by_phase": {
                 name: round(spent, 4) for name, spent in sorted(recorder.seconds_by_phase.items())
             },

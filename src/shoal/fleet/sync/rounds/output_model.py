@@ -149,17 +149,13 @@ def list_outputs(rule: SyncRule[Any]) -> tuple[Which, ...]:
 
 
 @torch.no_grad()
-def build_output_model(
-    which: Which,
-    rounds: SyncDriver,
-    exchange: FleetExchange,
-    executor: LocalStepExecutor,
-    step: int,
-) -> OutputModel:
-    """Build an output model on every worker, without changing the training state.
+def exchange_output(
+    which: Which, rounds: SyncDriver, exchange: FleetExchange, step: int
+) -> tuple[Tensor, Mapping[str, Tensor]]:
+    """Give every worker an output model's ``[1, d]`` weights and its buffers, without changing its own.
 
     The leader keeps its own buffers. Other models pool the BatchNorm statistics and take their first
-    worker's remaining buffers. The ``"recompute"`` policy measures the statistics on the probe set instead.
+    worker's remaining buffers.
 
     Raises:
         DivergedError: No worker has a finite score and finite weights.
@@ -170,25 +166,36 @@ def build_output_model(
         assert leader_snapshot.statistics is not None, (
             "the leader's statistics are broadcast with its weights"
         )
-        model = rounds.flat.copy_model(executor.model, leader_snapshot.row)
-        put_statistics(model, leader_snapshot.statistics)
-    else:
-        with sending_changes(exchange, None):
-            own = rounds.auxiliary.read().statistics
-            pooled, first = own, 0
-            if which == "center":
-                row = rounds.center(exchange)
-            else:
-                row, near = _average_workers(which, rounds, exchange, step)
-                if near is not None:
-                    first = near[0]
-                    pooled = own if exchange.ranks[0] in near else _withhold(own)
-            # Always filter out non-finite statistics, since workers do not know whether a peer has any.
-            pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
-            statistics = merge_statistics("mean", pooled, pull, exchange)
-            model = rounds.flat.copy_model(executor.model, row[0])
-            buffers = {name: value for name, value in statistics.items() if name.endswith(BYTES)}
-            put_statistics(model, {**statistics, **broadcast_statistics(buffers, first, exchange)})
+        return leader_snapshot.row.unsqueeze(0), leader_snapshot.statistics
+    with sending_changes(exchange, None):
+        own = rounds.auxiliary.read().statistics
+        pooled, first = own, 0
+        if which == "center":
+            row = rounds.center(exchange)
+        else:
+            row, near = _average_workers(which, rounds, exchange, step)
+            if near is not None:
+                first = near[0]
+                pooled = own if exchange.ranks[0] in near else _withhold(own)
+        # Always filter out non-finite statistics, since workers do not know whether a peer has any.
+        pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
+        statistics = merge_statistics("mean", pooled, pull, exchange)
+        buffers = {name: value for name, value in statistics.items() if name.endswith(BYTES)}
+        return row, {**statistics, **broadcast_statistics(buffers, first, exchange)}
+
+
+@torch.no_grad()
+def build_output_model(
+    which: Which,
+    rounds: SyncDriver,
+    exchange: FleetExchange,
+    executor: LocalStepExecutor,
+    step: int,
+) -> OutputModel:
+    """Put :func:`exchange_output` into a copy. The ``"recompute"`` policy measures its statistics."""
+    row, statistics = exchange_output(which, rounds, exchange, step)
+    model = rounds.flat.copy_model(executor.model, row[0])
+    put_statistics(model, statistics)
     if rounds.rule.statistics_policy == "recompute" and rounds.auxiliary.has_norm:
         assert rounds.score.probe is not None, "refused before the first round"
         rounds.score.probe.recompute_statistics(model)
