@@ -1,7 +1,7 @@
-"""Time a step through each adapter against the framework's own DDP, on two workers.
+"""Time a step of each framework under shoal against its own DDP, on two workers.
 
 The group ``collective`` times a raw loop with an all-reduce in its loss against the same under DDP.
-The group ``validation`` times Lightning's validation on two workers against one.
+The group ``transformers`` times an unedited Trainer script under ``--adapt``.
 The groups ``adapted`` and ``adapted-3m`` time an unedited Lightning script under ``--adapt``. It logs its loss,
 and keeps a list that grows in every step.
 
@@ -29,16 +29,13 @@ from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
 from benchmarks.pairing import paired
 
 GROUPS = (
-    "lightning",
     "transformers",
     "accelerate",
     "collective",
-    "validation",
     "adapted",
     "adapted-3m",
 )
 SIZE, WORKERS, BLOCK_STEPS, WARMUP_PAIRS = "351k", 2, 20, 2
-VALIDATION_BATCHES = 400
 
 
 def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
@@ -46,8 +43,7 @@ def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
 
 
 def compare(framework: str, pairs: int) -> dict[str, object]:
-    peer = "alone" if framework == "validation" else "ddp"
-    seconds: dict[str, list[float]] = {"shoal": [], peer: []}
+    seconds: dict[str, list[float]] = {"shoal": [], "ddp": []}
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         jobs, servers, links = [], {}, {}
         for side in seconds:
@@ -59,8 +55,7 @@ def compare(framework: str, pairs: int) -> dict[str, object]:
             jobs.append(start_job(framework, path, (pairs + WARMUP_PAIRS) * BLOCK_STEPS + 1))
             stack.callback(stop_process, jobs[-1])
         for side, server in servers.items():
-            workers = 1 if side == "alone" else WORKERS
-            links[side] = [stack.enter_context(server.accept()[0]) for _ in range(workers)]
+            links[side] = [stack.enter_context(server.accept()[0]) for _ in range(WORKERS)]
         for pair in range(pairs + WARMUP_PAIRS):
             for side in sorted(seconds, reverse=bool(pair % 2)):
                 for link in links[side]:
@@ -68,13 +63,11 @@ def compare(framework: str, pairs: int) -> dict[str, object]:
                 seconds[side].append(
                     max(struct.unpack("d", link.recv(8))[0] for link in links[side])
                 )
-        for link in links["shoal"] + links[peer]:
+        for link in links["shoal"] + links["ddp"]:
             link.close()
         for job in jobs:
             job.wait(60)
     ours, theirs = (values[WARMUP_PAIRS:] for values in seconds.values())
-    if framework == "validation":
-        return paired(f"validation_{SIZE}", "s", ours, theirs, peer="one worker").as_dict()
     return paired(
         f"{framework.partition('-')[0]}_{find_size(framework)}",
         "s per step",
@@ -91,11 +84,12 @@ def find_size(group: str) -> str:
 def start_job(framework: str, path: Path, steps: int) -> subprocess.Popen[bytes]:
     script = [__file__, framework, str(path), str(steps)]
     if path.name != "ddp":
-        workers = 1 if path.name == "alone" else WORKERS
         options = ["--no-report", "--hang-seconds", "300"]
         if framework.startswith("adapted"):
             options += ["--adapt", "lightning"]
-        return shoal_run(*options, *script, directory=path.with_suffix(".run"), workers=workers)
+        elif framework == "transformers":
+            options += ["--adapt", "transformers"]
+        return shoal_run(*options, *script, directory=path.with_suffix(".run"), workers=WORKERS)
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={WORKERS}"]
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     variables = environment({"GLOO_SOCKET_IFNAME": "lo", **MALLOC_SETTINGS})
@@ -124,31 +118,6 @@ class TimedModel(torch.nn.Module):
         return {"loss": cross_entropy(self.net(x), labels)}
 
 
-def train_lightning(model, optimizer, dataset, path: Path) -> None:
-    import lightning
-
-    from shoal.integrations.lightning import ShoalStrategy
-
-    class Module(lightning.LightningModule):
-        def training_step(self, batch):
-            return self.model(**batch)
-
-        def configure_optimizers(self):
-            return optimizer
-
-    module = Module()
-    module.model = model
-    lightning.Trainer(
-        strategy=ShoalStrategy() if path.name == "shoal" else "ddp",
-        accelerator="cpu",
-        devices=WORKERS,
-        max_epochs=1,
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-    ).fit(module, DataLoader(dataset, LOCAL_BATCH, shuffle=True))
-
-
 def train_adapted(model, optimizer, dataset, path: Path) -> None:
     import lightning
 
@@ -173,8 +142,6 @@ def train_adapted(model, optimizer, dataset, path: Path) -> None:
 def train_transformers(model, optimizer, dataset, path: Path) -> None:
     from transformers import Trainer, TrainingArguments
 
-    from shoal.integrations.transformers import ShoalTrainer
-
     arguments = TrainingArguments(
         str(path.with_name("output")),
         per_device_train_batch_size=LOCAL_BATCH,
@@ -185,8 +152,7 @@ def train_transformers(model, optimizer, dataset, path: Path) -> None:
         report_to="none",
         disable_tqdm=True,
     )
-    trainer = ShoalTrainer if path.name == "shoal" else Trainer
-    trainer(model, arguments, train_dataset=dataset, optimizers=(optimizer, None)).train()
+    Trainer(model, arguments, train_dataset=dataset, optimizers=(optimizer, None)).train()
 
 
 def train_accelerate(model, optimizer, dataset, path: Path) -> None:
@@ -233,56 +199,12 @@ def train_collective(model, optimizer, dataset, path: Path) -> None:
                 optimizer.zero_grad()
 
 
-def time_validation(path: Path, passes: int) -> None:
-    import lightning
-
-    from shoal.integrations.lightning import ShoalStrategy
-
-    class Module(lightning.LightningModule):
-        def training_step(self, batch):
-            return cross_entropy(self.net(batch[0]), batch[1])
-
-        def validation_step(self, batch):
-            self.log("loss", self.training_step(batch))
-
-        def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), lr=0.01)
-
-    class Timer(lightning.Callback):
-        def on_validation_start(self, *_):
-            link.recv(1)
-            self.start = time.perf_counter()
-
-        def on_validation_end(self, *_):
-            link.sendall(struct.pack("d", time.perf_counter() - self.start))
-
-    module = Module()
-    module.net = mlp(LAYERS[SIZE])
-    dataset = StackDataset(*data(LAYERS[SIZE][0], VALIDATION_BATCHES * LOCAL_BATCH))
-    with socket.socket(socket.AF_UNIX) as link:
-        link.connect(str(path))
-        lightning.Trainer(
-            strategy=ShoalStrategy(),
-            accelerator="cpu",
-            max_epochs=passes,
-            limit_train_batches=1,
-            num_sanity_val_steps=0,
-            callbacks=[Timer()],
-            logger=False,
-            enable_checkpointing=False,
-            enable_progress_bar=False,
-        ).fit(module, DataLoader(dataset, LOCAL_BATCH), DataLoader(dataset, LOCAL_BATCH))
-
-
 def run_worker(framework: str, path: Path, steps: int) -> None:
-    if framework == "validation":
-        return time_validation(path, steps // BLOCK_STEPS)
     size = find_size(framework)
     x, labels = data(LAYERS[size][0], steps * WORKERS * LOCAL_BATCH)
     model = TimedModel(path, size)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     train = {
-        "lightning": train_lightning,
         "transformers": train_transformers,
         "accelerate": train_accelerate,
         "collective": train_collective,

@@ -4,8 +4,6 @@ import io
 import os
 import time
 from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -14,7 +12,6 @@ from matplotlib.figure import Figure
 import shoal
 from shoal._support.journal import Journal
 from shoal.cli import main
-from shoal.integrations.lightning.logs import use_directory
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.outputs.console import RunConsole
@@ -165,13 +162,6 @@ def test_a_report_replaces_only_its_own_page_and_figures():
     kept = list_files("out/other_versions")
     assert kept == [f"out/other_versions/{name}" for name in names]
     assert {Path(path).read_text() for path in kept} == {MINE}
-
-
-def test_a_logger_that_moves_leaves_the_event_files_of_others():
-    plant("logs/events.out.tfevents.1.host.1.0")
-    logger = SimpleNamespace(_experiment=object(), version=1, log_dir="logs", finalize=Mock())
-    use_directory(logger, None, 0)
-    assert list_files("logs") == ["logs/events.out.tfevents.1.host.1.0"]
 
 
 @pytest.mark.parametrize(

@@ -90,21 +90,10 @@ def test_each_kind_of_use_is_found(line):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "module",
-    [
-        "accelerate.accelerator",
-        "hugging_face.collectives",
-        "transformers.trainer",
-        "lightning.adapted",
-        "lightning.loops",
-        "lightning.strategy",
-        "lightning.validation",
-    ],
-)
-def test_what_an_adapter_overrides_or_assigns_in_its_base_class_is_listed(module):
-    pytest.importorskip(module.partition(".")[0].replace("hugging_face", "accelerate"))
-    adapter = importlib.import_module(f"shoal.integrations.{module}")
+@pytest.mark.parametrize("module", ["accelerator", "collectives"])
+def test_what_the_accelerator_overrides_or_assigns_in_its_base_class_is_listed(module):
+    pytest.importorskip("accelerate")
+    adapter = importlib.import_module(f"shoal.ports.accelerate.{module}")
     inherited = {
         f"{base.__name__}.{name}"
         for _, kind in inspect.getmembers(adapter, inspect.isclass)
@@ -249,8 +238,8 @@ def merge_metric():
     MetricMerger(MeanMetric())
 
 
-def import_adapter(file):
-    return lambda: runpy.run_path(str(PACKAGE / "integrations" / file))
+def import_accelerator():
+    runpy.run_path(str(PACKAGE / "ports/accelerate/accelerator.py"))
 
 
 USES = {
@@ -265,9 +254,7 @@ USES = {
     private_names.SHARDING: torch_internals.find_fully_shard_module,
     private_names.STATEFUL_LOADER: load_loader,
     private_names.METRICS: merge_metric,
-    private_names.LIGHTNING: import_adapter("lightning/package.py"),
-    private_names.TRANSFORMERS: import_adapter("transformers/__init__.py"),
-    private_names.ACCELERATE: import_adapter("accelerate/accelerator.py"),
+    private_names.ACCELERATE: import_accelerator,
 }
 
 

@@ -14,7 +14,7 @@ from shoal._support.worker_thread import set_worker_gpu
 from shoal.distributed.elastic import threads
 
 SOURCE = Path(shoal.__file__).parent
-WORKER_PACKAGES = ["_support", "data", "distributed", "fleet", "integrations", "scaling", "sync"]
+WORKER_PACKAGES = ["_support", "data", "distributed", "fleet", "ports", "scaling", "sync"]
 PLAIN_THREADS = {
     "Thread",
     "Timer",

@@ -159,12 +159,12 @@ def test_a_script_is_not_blamed_for_micro_batches_that_only_the_check_gives_it(p
 
 @pytest.mark.release_check
 @pytest.mark.parametrize("faults", [[], ["forgets"]])
-def test_a_callback_that_only_rank_0_updates_is_compared(project, faults):
-    pytest.importorskip("lightning")
-    code, report = check(project, SCRIPT.with_name("lightning_script.py"), *faults)
+def test_an_object_that_only_rank_0_updates_is_compared(project, faults):
+    pytest.importorskip("accelerate")
+    code, report = check(project, SCRIPT.with_name("accelerate_script.py"), *faults)
     assert code == len(faults), report
     if faults:
-        assert report["difference"]["name"] == "framework state KeepBest.best"
+        assert "framework state 0.KeepBest.best" in [each["name"] for each in report["differences"]]
 
 
 @pytest.mark.release_check

@@ -38,11 +38,10 @@ def compare(tmp_path, monkeypatch):
             os.truncate(path, 0)
         return left
 
-    def compare(reference, disturbed, repeat=None, *, is_adapted=True):
+    def compare(reference, disturbed, repeat=None):
         findings = read("reference", reference).compare(
             read("disturbed", disturbed),
             lambda: read("repeat", repeat or reference),
-            is_adapted=is_adapted,
         )
         return [("warning" if each.doubt else "fault", each.text) for each in findings]
 
@@ -107,24 +106,23 @@ def test_a_column_that_differs_between_undisturbed_runs_hides_no_other(compare, 
         }
 
     assert compare(build(6, 0.25), build(7, 0.75), build(8, 0.25)) == [
-        ("fault", "in log.csv, [row 2: step=2].loss differs: 0.25 in the reference, 0.75 here")
+        ("warning", "in log.csv, [row 2: step=2].loss differs: 0.25 in the reference, 0.75 here")
     ]
 
 
 @pytest.mark.parametrize(
-    ("name", "reference", "disturbed", "is_adapted", "kind"),
+    ("name", "reference", "disturbed", "kind"),
     [
-        ("log.csv", "step\n1\n2\n", "step\n1\n1\n2\n", True, "fault"),
-        ("log.csv", "step\n1\n2\n", "step\n1\n1\n2\n", False, "warning"),
-        ("log.csv", "step,loss_epoch\n1,0.5\n", "step,loss_epoch\n1,0.6\n", True, "warning"),
-        ("train.log", "start\nend\n", "start\nstart\nend\n", True, "warning"),
-        ("epochs.txt", "3", "2", True, "fault"),
-        ("history.json", "[1, 2, 3]", "[3]", False, "fault"),
-        ("history.json", "[1, 2, 3]", "[1, 2", False, "fault"),
+        ("log.csv", "step\n1\n2\n", "step\n1\n1\n2\n", "warning"),
+        ("log.csv", "step,loss_epoch\n1,0.5\n", "step,loss_epoch\n1,0.6\n", "warning"),
+        ("train.log", "start\nend\n", "start\nstart\nend\n", "warning"),
+        ("epochs.txt", "3", "2", "fault"),
+        ("history.json", "[1, 2, 3]", "[3]", "fault"),
+        ("history.json", "[1, 2, 3]", "[1, 2", "fault"),
     ],
 )
-def test_what_may_be_harmless_is_a_warning(compare, name, reference, disturbed, is_adapted, kind):
-    ((found, _),) = compare({name: reference}, {name: disturbed}, is_adapted=is_adapted)
+def test_what_may_be_harmless_is_a_warning(compare, name, reference, disturbed, kind):
+    ((found, _),) = compare({name: reference}, {name: disturbed})
     assert found == kind
 
 

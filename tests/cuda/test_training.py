@@ -142,7 +142,7 @@ TRAININGS = {
     ),
     "trainer": Training(
         "trainer",
-        f"{HELD_BATCH} train.py",
+        "train.py",
         (
             (
                 "import steps\n",
@@ -150,10 +150,11 @@ TRAININGS = {
             ),
             ("trainer.train()", "elastic(trainer)\ntrainer.train()"),
         ),
+        lost_workers=2,
     ),
     "lightning": Training(
         "lightning_fit",
-        f"{HELD_BATCH} train.py",
+        "train.py",
         (
             (
                 "import steps\n",
@@ -161,6 +162,7 @@ TRAININGS = {
             ),
             ('    devices=2,\n    strategy="ddp"', "    strategy=ShoalStrategy()"),
         ),
+        lost_workers=2,
     ),
     "accelerate": Training(
         "accelerate_loop",

@@ -22,8 +22,7 @@ from shoal.fleet.step import collectives, executor, noise, rank_buffers
 from shoal.fleet.strategies import short_steps
 from shoal.fleet.sync.rounds import transport
 from shoal.fleet.variables import objects
-from shoal.integrations.accelerate import accelerator
-from shoal.integrations.shared import rank_entries
+from shoal.ports.accelerate import accelerator, rank_entries
 from shoal.sync import AllReduce, distances, top_k
 
 

@@ -2,7 +2,7 @@
 
 from shoal.check.files.tolerances import is_random_state_file
 from tests.frameworks.table import Mode
-from tests.whole_result.accepted import PARTIAL_MEANS
+from tests.whole_result.accepted import FOLLOW_THE_SIZE
 from tests.whole_result.comparison import compare_exactly, compare_runs
 
 NO_RESULTS = ("train.py", "output.txt", "control", "runs")
@@ -27,9 +27,9 @@ def assert_same_files(job, reference, *, is_resized=False):
     if job.restarts_trainer and not is_resized:
         comparison = compare_exactly(reference, job.directory, ignore=ignore)
     else:
-        comparison = compare_runs(reference, job.directory, accept=[PARTIAL_MEANS], ignore=ignore)
+        comparison = compare_runs(reference, job.directory, accept=FOLLOW_THE_SIZE, ignore=ignore)
     faults = list(comparison.differences)
-    is_whole = job.mode is Mode.ADAPTED and not (job.restarts_trainer and is_resized)
+    is_whole = job.restarts_trainer and not is_resized
     if not (is_whole or job.framework.is_plain_loop):
         # The framework then has another accumulation than the reference, and saves settings and counters.
         faults = list(filter(is_in_result, faults))

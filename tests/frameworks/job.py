@@ -58,7 +58,7 @@ class Job:
 
     @property
     def restarts_trainer(self):
-        return self.mode is Mode.ADAPTED
+        return self.framework.restarts_trainer(self.mode)
 
     def start(self, *options, workers=2):
         """Run the manual's command with further options."""

@@ -29,7 +29,7 @@ class Framework:
         arguments: Those of the unedited script.
         port: The replacements of text that port it.
         adapt: The value of `--adapt` that fits it.
-        is_plain_loop: The port uses no adapter.
+        is_plain_loop: The port is of a plain PyTorch loop.
         keeps_order: The port has the unedited script's order of samples.
         package: What `make test-frameworks` installs for it alone, because other libraries would import it.
         can_resize: Its checkpoints load at another size.
@@ -40,7 +40,7 @@ class Framework:
     resume: str
     arguments: str
     port: tuple[tuple[str, str], ...] = ()
-    modes: tuple[Mode, ...] = tuple(Mode)
+    modes: tuple[Mode, ...] = (Mode.UNEDITED, Mode.ADAPTED, Mode.PORTED)
     adapt: str = ""
     is_plain_loop: bool = False
     keeps_order: bool = True
@@ -58,9 +58,14 @@ class Framework:
     def torchrun_arguments(self):
         return self.arguments.replace("{workers}", "2").replace("{accumulation}", "2")
 
+    def restarts_trainer(self, mode):
+        return bool(self.adapt) and mode is not Mode.UNEDITED
+
     def format_command(self, mode, workers=2):
-        if mode is Mode.ADAPTED:
-            options = f"--workers {workers} --adapt {self.adapt}"
+        if self.restarts_trainer(mode):
+            options = f"--workers {workers}"
+            if mode is Mode.ADAPTED:
+                options += f" --adapt {self.adapt}"
             return f"shoal run {options} train.py {self.torchrun_arguments}"
         start = f"shoal run --workers {workers} --global-batch 16"
         if mode is Mode.UNEDITED:

@@ -23,7 +23,6 @@ AFTER_SAVE = 8
 MID_EPOCH = 10
 LAST_STEP = 23
 LATER_SAVE = 20
-REPLICATED = (Mode.ADAPTED, Mode.PORTED)
 RESUME = ("--resume", "--run-dir", "runs/train-1")
 WARNING = re.compile(r"shoal (warning|error)|Each worker runs|(src/shoal/\S+|\btrain)\.py:\d+: ")
 
@@ -77,7 +76,7 @@ def start_and_hold(job, step, *options, workers=2):
 
 
 def kill_rank_zero(job):
-    has_survivor = job.mode in REPLICATED and not job.restarts_trainer
+    has_survivor = job.mode is Mode.PORTED and not job.restarts_trainer
     with start_and_hold(job, MID_EPOCH):
         pids = job.list_pids(MID_EPOCH)
         os.kill(pids[0], signal.SIGKILL)
@@ -149,8 +148,8 @@ def shrink(job):
 
 
 def grow(job):
-    if job.mode is Mode.ADAPTED:  # The starting size decides the global batch.
-        return resize(job, 2, 4 if job.restarts_trainer else 3)
+    if job.restarts_trainer:  # The starting size decides the global batch.
+        return resize(job, 2, 4)
     # A run that keeps its size needs the reference's, because its checkpoints have a file per rank.
     resize(job, *((1, 2) if job.mode is not Mode.SHARDED and job.framework.can_resize else (2, 4)))
 

@@ -4,7 +4,7 @@
 real DDP instead of ``shoal run``. All runs are forked from one process, which has imported Lightning.
 
 The script's arguments are cases. Each is one ``fit()``, whose rank 0 writes ``CASE.json``. ``kill=STEP:RANK``
-applies once, to the cases after them. After ``ported=``, the script uses ``ShoalStrategy``.
+applies once, to the cases after them.
 """
 
 import csv
@@ -72,8 +72,6 @@ class Model(L.LightningModule):
 
     def setup(self, stage):
         if stage == "fit":  # DDP has just reset the seed.
-            if "ported" in FAULTS:  # A ShoalStrategy of the script's own does not.
-                L.seed_everything(3, verbose=False)
             nn.init.normal_(self.layers[0].weight)
             self.sizes = [self.trainer.world_size, self.trainer.num_devices, dist.get_world_size()]
 
@@ -202,17 +200,10 @@ CASES = {
         "accumulate_grad_batches": 2,
     },
     "manual": {"module": Manual},
-    "even": {"load": lambda _: DataLoader(take(32), 4, shuffle=True)},
-    "even_sequential": {"load": lambda _: DataLoader(take(32), 4)},
-    "fsdp": {"strategy": "fsdp"},
 }
 
 
 def choose_strategy(case):
-    if "ported" in FAULTS:
-        shoal = importlib.import_module("shoal")
-        shoal.init_process_group()
-        return importlib.import_module("shoal.integrations.lightning").ShoalStrategy()
     if case == "padded":
         return L.strategies.DDPStrategy(find_unused_parameters=True, process_group_backend="gloo")
     return "ddp"
@@ -241,7 +232,7 @@ def train(case):
         assert ranks == (int(os.environ["RANK"]),) * 2 + (2,), ranks
     trainer.fit(module)
     state = {name: value.tolist() for name, value in module.state_dict().items()}
-    (scores,) = [{}] if "ported" in FAULTS else trainer.test(module, verbose=False)
+    (scores,) = trainer.test(module, verbose=False)
     if not trainer.is_global_zero:
         return
     root = Path(trainer.default_root_dir)
@@ -258,13 +249,6 @@ def train(case):
     Path(f"{case}.json").write_text(json.dumps(result))
 
 
-def train_as_hydra_does(case):
-    try:
-        train(case)
-    except Exception:
-        sys.exit(1)
-
-
 def run_script(arguments):
     warnings.filterwarnings("ignore", ".*(many workers|LeafSpec|During .trainer.test|to overfit)")
     warnings.filterwarnings("ignore", "torch.distributed.nn.functional.all_gather is deprecated")
@@ -272,8 +256,6 @@ def run_script(arguments):
         if "=" in argument:
             name, _, value = argument.partition("=")
             FAULTS[name] = value.split(",")
-        elif "hydra" in FAULTS:
-            train_as_hydra_does(argument)
         else:
             train(argument)
 

@@ -1,6 +1,6 @@
-"""Scripts that run with and without an adapter, and ``python sharded.py DIRECTORY CASE...`` to launch them.
+"""An Accelerate script that runs with and without shoal, and ``python sharded.py DIRECTORY CASE...`` to launch it.
 
-A case is ``FRAMEWORK-FEATURE-...``. With ``plain`` it is the framework alone, in one process. Otherwise it has
+A case is ``accelerate-FEATURE-...``. With ``plain`` it is Accelerate alone, in one process. Otherwise it has
 two replicas of two workers, or with ``single`` one. An epoch's last step has fewer batches than workers.
 With ``whole`` a replica is one worker. With ``default`` the run has the default batch policy and may shrink.
 With ``replicated`` it has no ``--replica-size``. With ``bf16`` it uses mixed precision.
@@ -14,18 +14,13 @@ import sys
 from pathlib import Path
 
 import accelerate
-import lightning.pytorch as L
 import torch
-import torchmetrics
-import transformers
-from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp import FSDPModule
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from shoal.integrations.accelerate import Accelerator
-from shoal.integrations.lightning import ShoalStrategy
 from shoal.ports.accelerate.sharding import unsharding
-from shoal.integrations.transformers import elastic
 
 WORKER = os.environ.get("SHOAL_WORKER")
 FEATURES: list[str] = []
@@ -81,116 +76,6 @@ def make_optimizer(parameters):
     return torch.optim.AdamW(parameters, lr=0.01, eps=1e-3)
 
 
-class Module(L.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.net = make_model()
-        self.samples = torchmetrics.SumMetric()
-        if "parts" in FEATURES:  # Each batch trains one of two heads, and none the third.
-            self.heads = torch.nn.ModuleList(torch.nn.Linear(6, 3) for _ in range(3))
-            self.teacher = torch.nn.Linear(6, 3).requires_grad_(False)
-
-    def configure_model(self):
-        if "own" in FEATURES and not isinstance(self.net, FSDPModule):
-            torch.manual_seed(0)
-            self.net.load_state_dict(LlamaForCausalLM(self.net.config).state_dict())
-            for unit in (*self.net.model.layers, self.net):
-                fully_shard(unit, mesh=self.device_mesh["data_parallel"])
-
-    def forward(self, embedded, labels):
-        return self.net(inputs_embeds=embedded, labels=labels).loss
-
-    def training_step(self, batch):
-        if "own" in FEATURES:
-            loss = self.net(**batch).loss
-        else:  # Weights are used both outside and inside `forward`.
-            loss = self(self.net.model.embed_tokens(batch["input_ids"]), batch["labels"])
-        if "parts" in FEATURES:
-            tokens = batch["input_ids"]
-            self.teacher.weight.data.copy_(self.heads[0].weight.data)
-            loss = loss + self.heads[int(tokens.sum()) % 2](tokens / 10).square().mean()
-        self.samples.update(2)
-        self.log("train", loss, on_step=False, on_epoch=True, batch_size=2)
-        self.log("sum", loss, on_step=False, on_epoch=True, reduce_fx="sum")
-        self.log("samples", self.samples, on_step=False, on_epoch=True)
-        return loss
-
-    def on_validation_epoch_end(self):
-        if "parts" in FEATURES and not self.trainer.sanity_checking:
-            self.heads[1].bias.data.zero_()
-            self.log("probe", self.teacher(torch.ones(6)).sum())
-
-    def on_save_checkpoint(self, checkpoint):
-        if "parts" in FEATURES:
-            checkpoint["logged"] = dict(self.trainer.callback_metrics)
-
-    def validation_step(self, batch):
-        self.log("val", self.net(**batch).loss, batch_size=2)
-
-    test_step = validation_step
-
-    def configure_optimizers(self):
-        return make_optimizer(self.parameters())
-
-
-def run_lightning():
-    trainer = L.Trainer(
-        accelerator="cpu",
-        precision="bf16-mixed" if "bf16" in FEATURES else None,
-        strategy=ShoalStrategy(**POLICY) if WORKER else "auto",
-        max_epochs=3,
-        accumulate_grad_batches=count_accumulated(),
-        gradient_clip_val=0.2,
-        use_distributed_sampler=False,  # It would shuffle, unlike the reference.
-        logger=False,
-        enable_progress_bar=False,
-        callbacks=L.callbacks.ModelCheckpoint("out", "{epoch}", monitor="val", save_top_k=3),
-    )
-    module = Module()
-    validation = DataLoader(DATA[:6], 2)
-    path = "../lightning-plain/out/epoch=0.ckpt" if "load" in FEATURES else None
-    trainer.fit(module, DataLoader(DATA, 2), validation, ckpt_path=path)
-    scores = dict(trainer.callback_metrics)
-    trainer.save_checkpoint("out/final.ckpt")
-    return module, [scores, trainer.test(module, validation, "out/epoch=1.ckpt", verbose=False)]
-
-
-def run_transformers():
-    arguments = transformers.TrainingArguments(
-        "out",
-        use_cpu=True,
-        bf16="bf16" in FEATURES,
-        disable_tqdm=True,
-        report_to=[],
-        per_device_train_batch_size=2,
-        per_device_eval_batch_size=2,
-        gradient_accumulation_steps=count_accumulated(),
-        train_sampling_strategy="sequential",
-        learning_rate=0.01,
-        adam_epsilon=1e-3,
-        max_grad_norm=0.2,
-        logging_steps=1,
-        eval_strategy="epoch",
-        save_strategy="epoch",
-        load_best_model_at_end=True,
-        greater_is_better=True,  # The best model is then not the last.
-        include_num_input_tokens_seen="all",
-    )
-    model = make_model()
-    if "lora" in FEATURES:
-        import peft
-
-        model = peft.get_peft_model(model, peft.LoraConfig(r=3, task_type="CAUSAL_LM"))
-    trainer = transformers.Trainer(model, arguments, train_dataset=DATA, eval_dataset=DATA[:6])
-    if WORKER:
-        elastic(trainer, **POLICY)
-    trainer.train("out/checkpoint-3" if "load" in FEATURES else None)
-    trainer.save_model("out/final")
-    trainer.evaluate()
-    keys = ("loss", "grad_norm", "eval_loss", "num_input_tokens_seen")
-    return model, [{k: row[k] for k in keys if k in row} for row in trainer.state.log_history]
-
-
 def run_accelerate():
     options = {"cpu": True, "gradient_accumulation_steps": count_accumulated()}
     options["mixed_precision"] = "bf16" if "bf16" in FEATURES else None
@@ -241,8 +126,8 @@ def run_case(case):
         save(*args, **kwargs)
 
     torch.save = save_or_die
-    model, scores = globals()[f"run_{FEATURES[0]}"]()
-    stays_sharded = "own" in FEATURES or "large" in FEATURES
+    model, scores = run_accelerate()
+    stays_sharded = "large" in FEATURES
     assert sum(isinstance(m, FSDPModule) for m in model.modules()) == (3 if stays_sharded else 0)
     save(scores, f"scores-{WORKER}.pt")
 
@@ -254,9 +139,6 @@ def launch(directory, case, resumes):
     os.chdir(directory / case)
     if "plain" in case:
         return run_case(case)
-    if case.startswith("transformers-load") and not resumes:
-        # Trainer looks there for its best checkpoint.
-        os.symlink(directory / "transformers-plain/out/checkpoint-3", "out/checkpoint-3")
     workers = "2:2" if "single" in case else "2:4" if "default" in case else "4:4"
     options = f"--workers {workers} --no-report --patience 40 --run-dir run"
     if "replicated" not in case:

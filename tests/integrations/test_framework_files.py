@@ -1,4 +1,4 @@
-"""Which of a framework's files go back with the run. The fleet is a fake, and the files are real."""
+"""Which of Accelerate's files go back with the run. The fleet is a fake, and the files are real."""
 
 import itertools
 import time
@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from shoal.fleet.session import Lifecycle
-from shoal.integrations.shared import framework_files
-from shoal.ports.accelerate.files import FrameworkFiles
+from shoal.frameworks.save_journal import SaveJournal
+from shoal.ports.accelerate import files
+from shoal.ports.accelerate.files import AcceleratorFiles
 
 CHECKPOINTS = Path("run/checkpoints")
 
@@ -34,7 +35,7 @@ class Worker:
         self.checkpoints = None
         if has_run:
             self.checkpoints = SimpleNamespace(directory=CHECKPOINTS, has_step=lambda _: False)
-        self.files = FrameworkFiles(self, self._session, may_continue=may_continue)
+        self.files = AcceleratorFiles(self, self._session, may_continue=may_continue)
         if step:
             self.files.load_moment(moment)
 
@@ -60,9 +61,9 @@ class Worker:
 def start(tmp_path, monkeypatch):
     """Start a worker in place of the previous one."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(framework_files, "list_checkpoints", lambda d: sorted(d.glob("step-*")))
+    monkeypatch.setattr(files, "list_checkpoints", lambda d: sorted(d.glob("step-*")))
     clock = SimpleNamespace(time_ns=itertools.count(1).__next__, strftime=time.strftime)
-    monkeypatch.setattr(framework_files, "time", clock)
+    monkeypatch.setattr(files, "time", clock)
     Path("out").mkdir()
     workers = []
 
@@ -127,11 +128,11 @@ def test_a_save_is_forgotten_once_it_precedes_every_checkpoint(start):
     worker = start()
     worker.save(1, "early")
     worker.save(2, "timely")
-    assert worker.files.has_created(Path("out/early"))
+    journal = SaveJournal(Path("run/.saves/checkpoints"))
+    assert [save.step for save in journal.list_saves()] == [1, 2]
     worker.checkpoint(2)
     worker.save(3)
-    assert not worker.files.has_created(Path("out/early"))
-    assert worker.files.has_created(Path("out/timely"))
+    assert [save.step for save in journal.list_saves()] == [2, 3]
 
 
 @pytest.mark.parametrize(
@@ -197,19 +198,6 @@ def test_a_finished_run_keeps_its_results_and_frees_the_earlier_versions(start):
     start(2, moment)
     assert list_kept_versions() == []
     assert read_outputs() == {"last": 2, "result": 2}
-
-
-def test_a_run_that_starts_again_takes_its_rows_out_of_tensorboard(start):
-    def begin():
-        files = start(begins=False).files
-        files.list_event_logs = lambda: [(Path("out"), None)]
-        files.begin()
-
-    (events := Path("out/events.out.tfevents.1.host.7.0")).write_text("before")
-    for _ in range(2):
-        begin()
-        assert events.read_text() == "before"
-        events.write_text("before, and an attempt's")
 
 
 def test_a_choice_holds_for_its_step_of_the_same_run(start):

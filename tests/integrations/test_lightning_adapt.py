@@ -54,12 +54,9 @@ def runs(tmp_path_factory):
     cases = f"{DIVIDED} {UNDIVIDED} manual"
     return Runs(
         tmp_path_factory.mktemp("runs"),
-        ("ddp", "ddp 2", f"{cases} even even_sequential"),
+        ("ddp", "ddp 2", cases),
         ("calm", f"{ADAPT} 2:2", cases),
         ("kills", f"{ADAPT} 2:2", "kill=2:0,6:1 padded"),
-        ("ported", "--workers 2:2", "ported= even even_sequential"),
-        ("diloco", f"{ADAPT} 2:2 --sync diloco:sync_every=2", "even"),
-        ("fsdp", f"{ADAPT} 1 --sync diloco", "hydra= fsdp"),
     )
 
 
@@ -73,35 +70,9 @@ def test_replacements_continue_the_first_directory(runs):
     runs.assert_equals_ddp("kills", "padded")
 
 
-@pytest.mark.parametrize("folder", ["calm", "kills", "diloco"])
+@pytest.mark.parametrize("folder", ["calm", "kills"])
 def test_no_warning_is_printed(runs, folder):
     assert runs.list_warnings(folder) == []
-
-
-@pytest.mark.parametrize("case", ["even", "even_sequential"])
-def test_a_ported_script_has_the_order_of_ddp(runs, case):
-    own, ddp = (runs.read(folder, case)["state"] for folder in ("ported", "ddp"))
-    for name in ("layers.0.weight", "layers.1.weight", "average"):
-        assert_close(own[name], ddp[name])
-
-
-def test_a_sync_rule_from_the_command_line_writes_the_files_of_ddp(runs):
-    own, ddp = runs.read("diloco", "even"), runs.read("ddp", "even")
-    lines = (runs.directory / "diloco/run/events.jsonl").read_text().splitlines()
-    rules = [event["rule"] for event in map(json.loads, lines) if event["kind"] == "rounds"]
-    assert rules == ["diloco", "diloco"]
-    assert own["state"] != ddp["state"]
-
-    def remove_scores(names):
-        return [re.sub(r"-val=\d+\.\d+", "", name) for name in names]
-
-    assert remove_scores(own["files"]) == remove_scores(ddp["files"])
-
-
-def test_fsdp_is_refused_with_a_command_although_the_script_catches_errors(runs):
-    assert runs.codes["fsdp"] == [2]
-    assert "does not support strategy='fsdp'" in runs.read_output("fsdp")
-    assert "/out/fsdp/*/csv/lightning_logs/*/checkpoints/*.ckpt" in runs.read_output("fsdp")
 
 
 @pytest.mark.release_check

@@ -1,4 +1,4 @@
-"""A pickle of an object that an adapter has patched has the object's own attributes."""
+"""A pickle of an object that shoal has patched has the object's own attributes."""
 
 import copyreg
 import pickle

@@ -1,28 +1,19 @@
-"""What only one rank updates in a framework's state survives the loss of that rank."""
+"""What only one rank updates in an Accelerator's state survives the loss of that rank."""
 
 from pathlib import Path
 
-import lightning as L
 import pytest
 import torch
 from accelerate.state import AcceleratorState
-from lightning.pytorch.utilities import rank_zero_only
 from torch import nn
 from torch.utils.data import DataLoader
-from transformers import TrainerCallback, TrainingArguments
-from transformers.trainer_callback import ExportableState
 
 from shoal.integrations.accelerate import Accelerator
-from shoal.integrations.accelerate import accelerator as accelerate_adapter
-from shoal.integrations.lightning import ShoalStrategy
-from shoal.integrations.transformers import ShoalTrainer
+from shoal.ports.accelerate import accelerator as accelerate_adapter
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.printed import list_printed
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:::lightning", "ignore:.*pin_memory"),
-]
+pytestmark = pytest.mark.slow
 # Two workers take 6 steps per epoch.
 DATA = torch.randn(24, 3, generator=torch.Generator().manual_seed(0))
 STEPS = list(range(1, 19))
@@ -33,7 +24,6 @@ LOSS_OF_RANK_0 = ThreadScript(kills={0: 10}, joins={2: 14})
 @pytest.fixture(autouse=True)
 def isolate(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(rank_zero_only, "rank", 0)
     AcceleratorState._reset_state(reset_partial_state=True)
     yield
     AcceleratorState._reset_state(reset_partial_state=True)
@@ -58,7 +48,7 @@ class Tally:
         self.state = state
 
 
-class Regression(L.LightningModule):
+class Regression(nn.Module):
     def __init__(self):
         super().__init__()
         self.weight = nn.Parameter(torch.eye(3))
@@ -66,81 +56,17 @@ class Regression(L.LightningModule):
     def forward(self, labels):
         return {"loss": (labels @ self.weight).square().mean()}
 
-    def training_step(self, batch):
-        return self(batch)["loss"]
-
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
-def fit(world, module, callbacks=()):
-    trainer = L.Trainer(
-        max_epochs=3,
-        strategy=ShoalStrategy(world=world),
-        callbacks=list(callbacks),
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    )
-    trainer.fit(module, DataLoader(DATA, 2))
-
-
-def lightning_callback(world, size=1):
-    class Callback(Tally, L.Callback):
-        def on_train_batch_end(self, trainer, *_):
-            self.add(trainer.is_global_zero)
-
-    fit(world, Regression(), [callback := Callback(size)])
-    return callback.state
-
-
-def lightning_hooks(world, size=1, is_equal=False, calls=None):
-    tally = Tally(size)
-
-    class Module(Regression):
-        def on_train_batch_end(self, *_):
-            tally.add(is_equal or self.trainer.is_global_zero)
-
-        def on_save_checkpoint(self, checkpoint):
-            checkpoint["tally"] = tally.state
-            if calls is not None:
-                calls.add(self.global_step)
-
-        def on_load_checkpoint(self, checkpoint):
-            tally.state = checkpoint["tally"]
-
-    fit(world, Module())
-    return tally.state
-
-
-def transformers_callback(world):
-    class Callback(TrainerCallback, ExportableState):
-        def __init__(self):
-            self.values = {"count": 0, "primary": {"steps": []}}
-
-        def on_step_end(self, args, state, control, **_):
-            self.values["count"] += 1
-            if state.is_world_process_zero:
-                self.values["primary"]["steps"].append(self.values["count"])
-
-        def state(self):
-            return {"args": {}, "attributes": {"values": self.values}}
-
-    arguments = TrainingArguments(
-        "out", use_cpu=True, report_to="none", per_device_train_batch_size=2, save_strategy="no"
-    )
-    data = [{"labels": row} for row in DATA]
-    callback = Callback()
-    options = {"train_dataset": data, "callbacks": [callback], "shoal": {"world": world}}
-    ShoalTrainer(Regression(), arguments, **options).train()
-    return callback.values
-
-
-def accelerate(world, uses_hooks):
-    accelerator, tally, model = Accelerator(cpu=True, shoal={"world": world}), Tally(), Regression()
+def accelerate(world, uses_hooks, size=1, is_equal=False, calls=None):
+    accelerator = Accelerator(cpu=True, shoal={"world": world})
+    tally, model = Tally(size), Regression()
 
     def save(models, weights, directory):
+        if calls is not None:
+            calls.add(tally.state["count"])
         if accelerator.is_main_process:
             torch.save(tally.state, Path(directory, "tally.pt"))
 
@@ -160,50 +86,40 @@ def accelerate(world, uses_hooks):
             accelerator.backward(model(batch)["loss"])
             optimizer.step()
             optimizer.zero_grad()
-            tally.add(accelerator.is_main_process)
+            tally.add(is_equal or accelerator.is_main_process)
     return tally.state
 
 
-def accelerate_object(world):
-    return accelerate(world, uses_hooks=False)
+def accelerate_object(world, **options):
+    return accelerate(world, uses_hooks=False, **options)
 
 
-def accelerate_hooks(world):
-    return accelerate(world, uses_hooks=True)
+def accelerate_hooks(world, **options):
+    return accelerate(world, uses_hooks=True, **options)
 
 
-@pytest.mark.parametrize(
-    "train",
-    [
-        lightning_callback,
-        lightning_hooks,
-        transformers_callback,
-        accelerate_object,
-        accelerate_hooks,
-    ],
-)
-@pytest.mark.ci_cases("accelerate_object", "accelerate_hooks")
+@pytest.mark.parametrize("train", [accelerate_object, accelerate_hooks])
 def test_what_only_rank_0_updates_survives_it(train):
     lost, primary, joiner = run_workers(3, train, LOSS_OF_RANK_0)
     assert lost == Ended("killed")
     assert primary["count"] == joiner["count"] >= len(STEPS)
     assert primary["primary"]["steps"] == list(range(1, primary["count"] + 1))
-    # Every rank loads rank 0's result of the hooks, and at the end a Trainer's state.
-    if train in (lightning_callback, accelerate_object):
+    # Every rank loads rank 0's result of the hooks.
+    if train is accelerate_object:
         assert joiner["primary"]["steps"] == []
 
 
-@pytest.mark.parametrize("train", [lightning_callback, lightning_hooks])
+@pytest.mark.parametrize("train", [accelerate_object, accelerate_hooks])
 def test_a_large_entry_that_differs_is_reported_before_any_failure(train, caplog):
     run_workers(2, lambda world: train(world, size=2**19))
     (warning,) = [m for m in list_printed(caplog) if "between ranks" in m]
     assert "too large to be copied at every step" in warning
-    assert ("Callback['total']" if train is lightning_callback else "save hooks") in warning
+    assert ("Tally['total']" if train is accelerate_object else "save hooks") in warning
 
 
 def test_hooks_that_agree_run_rarely_and_cause_no_warning(caplog):
     calls = set()
-    run_workers(2, lambda world: lightning_hooks(world, is_equal=True, calls=calls))
+    run_workers(2, lambda world: accelerate_hooks(world, is_equal=True, calls=calls))
     assert calls == {1, 2, 4, 8, 16} | {6, 7, 12, 13}
     assert not [m for m in list_printed(caplog) if "hooks" in m]
 

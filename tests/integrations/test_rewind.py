@@ -1,4 +1,4 @@
-"""After a run has gone back, the framework's files are those of an undisturbed run.
+"""After a run has gone back, Accelerate's files are those of an undisturbed run.
 
 The lost steps score better than their repetition, as they may at another size. So they displace the best
 checkpoint, which the restored state still names.
@@ -9,27 +9,21 @@ from contextlib import chdir, closing
 from functools import partial
 from pathlib import Path
 
-import lightning as L
 import pytest
 import torch
-import transformers
 from accelerate.state import AcceleratorState
 from accelerate.utils import ProjectConfiguration
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.utilities import rank_zero_only
 from torch.utils.data import DataLoader
 
 import shoal
 from shoal.frameworks.save_journal import Moment, SaveJournal
 from shoal.integrations.accelerate import Accelerator
-from shoal.integrations.lightning import ShoalStrategy
-from shoal.ports.accelerate.files import FrameworkFiles
-from shoal.integrations.transformers import elastic
 from shoal.launcher.storage.bucket.mirror import is_input
+from shoal.ports.accelerate.files import AcceleratorFiles
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.integrations.support import die
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:::lightning")]
+pytestmark = pytest.mark.slow
 DATA = [{"labels": torch.full((1,), float(n))} for n in range(4)]
 OPTIONS = {"run_dir": "run", "resume": True}
 
@@ -37,7 +31,6 @@ OPTIONS = {"run_dir": "run", "resume": True}
 @pytest.fixture(autouse=True)
 def new_process(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(rank_zero_only, "rank", 0)
     AcceleratorState._reset_state(reset_partial_state=True)
 
 
@@ -72,64 +65,6 @@ class Model(torch.nn.Module):
         return {"loss": (self.weight - labels).square().mean(), "logits": labels}
 
 
-def run_lightning(
-    attempt, max_steps=-1, version=None, logger=L.pytorch.loggers.CSVLogger, **saving
-):
-    class Module(Model, L.LightningModule):
-        def setup(self, stage):
-            assert rank_zero_only.rank == 0 and Path(self.logger.log_dir).is_dir()
-
-        def training_step(self, batch):
-            attempt.before_step(self.trainer.strategy.fleet)
-            self.log("score", attempt.score(self.global_step))
-            return self(**batch)["loss"]
-
-        def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 0.1)
-
-    L.Trainer(
-        accelerator="cpu",
-        strategy=ShoalStrategy(**OPTIONS),
-        max_epochs=5,
-        max_steps=max_steps,
-        callbacks=[ModelCheckpoint(**saving)],
-        logger=logger("out", version=version),
-        log_every_n_steps=1,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    ).fit(Module(), DataLoader(DATA, 2))
-
-
-def run_transformers(attempt):
-    class Callback(transformers.TrainerCallback):
-        def on_step_begin(self, *_, **__):
-            attempt.before_step(trainer.fleet)
-
-    arguments = transformers.TrainingArguments(
-        "out",
-        use_cpu=True,
-        disable_tqdm=True,
-        num_train_epochs=5,
-        per_device_train_batch_size=2,
-        eval_strategy="epoch",
-        save_strategy="epoch",
-        save_total_limit=2,
-        load_best_model_at_end=True,
-        metric_for_best_model="score",
-        greater_is_better=False,
-    )
-    trainer = transformers.Trainer(
-        Model(),
-        arguments,
-        train_dataset=DATA,
-        eval_dataset=DATA,
-        callbacks=[Callback()],
-        compute_metrics=lambda _: {"score": attempt.score(trainer.state.global_step)},
-    )
-    elastic(trainer, **OPTIONS).train()
-    trainer.save_model("out/final")
-
-
 def run_accelerate(attempt, is_automatic, epochs=5):
     project = ProjectConfiguration("out", automatic_checkpoint_naming=is_automatic, total_limit=3)
     accelerator = Accelerator(cpu=True, project_config=project, shoal=OPTIONS)
@@ -150,22 +85,17 @@ def run_accelerate(attempt, is_automatic, epochs=5):
 
 
 def read(path):
-    if path.suffix == ".ckpt":
-        return path.is_symlink(), torch.load(path)["state_dict"]["weight"].item()
-    return path.read_bytes() if path.suffix in (".safetensors", ".csv") else None
+    return path.read_bytes() if path.suffix == ".safetensors" else None
 
 
 RUNS = {
-    "lightning-best": partial(run_lightning, monitor="score", filename="best", save_last=True),
-    "lightning-link": partial(run_lightning, version="fixed", save_last="link"),
-    "transformers": run_transformers,
     "accelerate-numbered": partial(run_accelerate, is_automatic=True),
     "accelerate-best": partial(run_accelerate, is_automatic=False),
 }
 
 
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.ci_cases("lightning-link", "transformers", "accelerate-best")
+@pytest.mark.ci_cases("accelerate-best")
 def test_files_are_those_of_an_undisturbed_run(name, tmp_path_factory):
     def run(*attempts):
         with chdir(tmp_path_factory.mktemp("rewind")):
@@ -183,21 +113,6 @@ def test_files_are_those_of_an_undisturbed_run(name, tmp_path_factory):
     assert any(expected.values())
     assert run(Attempt(None, fails=True)) == expected
     assert run(Attempt(2, fails=True), Attempt(4, fails=True)) == expected
-
-
-def test_a_finished_run_that_is_resumed_has_its_best_checkpoint():
-    def run(max_steps, best_step):
-        attempt = Attempt()
-        attempt.score = lambda step: -float(step + 1 == best_step)
-        run_lightning(
-            attempt, max_steps, logger=L.pytorch.loggers.TensorBoardLogger, monitor="score"
-        )
-        assert len(list(Path("out").rglob("version_*"))) == 1
-        return [path.stem for path in Path("out").rglob("*.ckpt")]
-
-    assert run(3, best_step=3) == ["epoch=1-step=3"]
-    assert run(3, best_step=3) == ["epoch=1-step=3"]
-    assert run(6, best_step=3) == ["epoch=0-step=2"]
 
 
 def test_a_longer_run_leaves_what_was_saved_after_the_loop():
@@ -222,7 +137,7 @@ def test_a_successor_undoes_its_old_saves_only_if_no_step_has_committed(kill_ste
         model = Model()
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         with shoal.init(model, optimizer, world=world, run_dir="run") as fleet:
-            files = FrameworkFiles(fleet, fleet._session, may_continue=True)
+            files = AcceleratorFiles(fleet, fleet._session, may_continue=True)
             is_first = fleet.is_primary
             if not is_first:  # The first primary dies early, or does not see this journal.
                 files.begin()

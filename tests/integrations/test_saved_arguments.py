@@ -5,7 +5,7 @@ import torch
 from transformers import TrainingArguments
 
 from shoal._support.patches import list_active
-from shoal.integrations.hugging_face.training_arguments import claim_arguments
+from shoal.frameworks.hugging_face.secrets import save_without_secrets
 
 
 @pytest.mark.parametrize(("url", "stored"), [("", "hf_secret"), ("s3://bucket/run", None)])
@@ -13,7 +13,7 @@ def test_the_token_is_saved_only_in_a_local_run(url, stored, tmp_path, monkeypat
     args = TrainingArguments(str(tmp_path), hub_token="hf_secret", use_cpu=True, report_to=[])
     monkeypatch.setenv("SHOAL_BUCKET_URL", url)
     before = list_active()
-    claim_arguments(args)
+    save_without_secrets()
     for patch in set(list_active()) - set(before):
         request.addfinalizer(patch.undo)
     torch.save(args, tmp_path / "training_args.bin")

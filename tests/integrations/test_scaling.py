@@ -1,4 +1,4 @@
-"""Under --scaling, every adapter trains as plain PyTorch does with the scaled rates."""
+"""Under --scaling, the Accelerator trains as plain PyTorch does with the scaled rates."""
 
 from functools import partial
 
@@ -12,7 +12,6 @@ from tests.fleet.growth_oracle import make_decay, make_loader, make_model, read_
 from tests.fleet.scaling_oracle import (
     OPTIMIZERS,
     impose,
-    list_multipliers,
     run_resized,
     train_plain,
 )
@@ -20,20 +19,14 @@ from tests.integrations import test_growth
 from tests.integrations.support import plan_for
 from tests.printed import count_printed, list_warnings
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:::lightning"),
-]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
 def two_workers_with_automatic_scaling(monkeypatch):
     from accelerate.state import AcceleratorState
-    from lightning.pytorch.utilities import rank_zero_only
 
-    for adapter in ("lightning", "transformers", "accelerate"):
-        pytest.importorskip(f"shoal.integrations.{adapter}")
-    monkeypatch.setattr(rank_zero_only, "rank", 0)
+    pytest.importorskip("shoal.integrations.accelerate")
     monkeypatch.setattr(test_growth, "make_loader", lambda _, **options: make_loader(4, **options))
     AcceleratorState._reset_state(reset_partial_state=True)
     plan_for(2, monkeypatch)
@@ -43,58 +36,14 @@ def two_workers_with_automatic_scaling(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", ["sgd", "adamw"])
-@pytest.mark.parametrize(
-    "fit",
-    [
-        test_growth.fit_lightning,
-        partial(test_growth.fit_trainer, has_fixed_steps=False),
-        test_growth.fit_accelerate,
-    ],
-)
-def test_the_rule_composes_with_the_frameworks_scheduler(fit, kind, tmp_path, monkeypatch, caplog):
+def test_the_rule_composes_with_the_scripts_scheduler(kind, monkeypatch, caplog):
     monkeypatch.setattr(test_growth, "make_optimizer", OPTIMIZERS[kind])
-    results = run_resized(partial(fit, tmp_path, None))
+    results = run_resized(partial(test_growth.fit_accelerate, None))
     # The decay is planned for 24 steps of two workers, and advances with each one that begins.
     expected = train_plain(kind, lambda seen: 1 - -(-seen // 8) / 24)
     assert_close([weights for weights, _ in results], [expected] * 2)
     assert "schedule" not in caplog.text
     assert "learning rate" not in caplog.text
-
-
-@pytest.mark.parametrize("kinds", [("sgd", "sgd"), ("sgd", "adamw")])
-@pytest.mark.release_check
-def test_lightnings_manual_optimization_is_scaled(kinds, tmp_path):
-    import lightning
-
-    from shoal.integrations.lightning import ShoalStrategy
-
-    class Module(lightning.LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.automatic_optimization = False
-            self.first, self.second = make_model(), make_model()
-
-        def training_step(self, batch, index):
-            for net, optimizer in zip(self.children(), self.optimizers(), strict=True):
-                optimizer.zero_grad()
-                self.manual_backward(mse_loss(net(batch[0]), batch[1]))
-                optimizer.step()
-
-        def configure_optimizers(self):
-            return [OPTIMIZERS[k](net) for k, net in zip(kinds, self.children(), strict=True)]
-
-    def fit(world):
-        module = Module()
-        strategy = ShoalStrategy(world=world)
-        options = {"max_epochs": 3, "default_root_dir": tmp_path, "barebones": True}
-        lightning.Trainer(use_distributed_sampler=False, strategy=strategy, **options).fit(
-            module, make_loader()
-        )
-        return [read_weights(net) for net in module.children()]
-
-    multipliers = list_multipliers(kinds[1])
-    expected = [train_plain(kind, multipliers=multipliers) for kind in kinds]
-    assert_close(run_resized(fit), [expected] * 2)
 
 
 def fit_accelerate(world, schedule, policy, max_steps, directory=None, breaks=False):

@@ -1,4 +1,4 @@
-"""The adapters under ``--replica-size``, against each framework alone."""
+"""The Accelerator under ``--replica-size``, against Accelerate alone."""
 
 import os
 import subprocess
@@ -14,8 +14,6 @@ import shoal
 from shoal.ports.accelerate.sharding.model import cast_inputs_of_norms, select_layers
 from tests.integrations.support import assert_close
 
-FRAMEWORKS = ("lightning", "transformers", "accelerate")
-
 
 def read_files(directory):
     """Return the weights, optimizer states and scores that a script has written."""
@@ -24,11 +22,6 @@ def read_files(directory):
         name = str(path.relative_to(directory))
         if path.suffix == ".safetensors":
             found[name] = load_file(path)
-        elif path.suffix == ".ckpt":
-            checkpoint = torch.load(path)
-            found[name] = checkpoint["state_dict"], checkpoint["optimizer_states"][0]["state"]
-            if "logged" in checkpoint:
-                found[f"logged in {name}"] = checkpoint["logged"]
         elif path.stem == "optimizer":
             found[name] = torch.load(path)["state"]
         elif path.suffix == ".pt" and path.stem != "scheduler":
@@ -38,7 +31,7 @@ def read_files(directory):
 
 def name_reference(case):
     framework, *features = case.split("-")
-    shared = [feature for feature in features if feature in ("lora", "parts", "default", "bf16")]
+    shared = [feature for feature in features if feature in ("default", "bf16")]
     return "-".join([framework, "plain", *shared])
 
 
@@ -60,50 +53,29 @@ def compare(directory, *cases):
         assert '"crash"' not in (own / "run/events.jsonl").read_text()
         scores = [torch.load(path) for path in own.glob("scores-*")]
         workers = 3 if "killterm" in case else 2 if "single" in case else 4
-        if "default" in case:  # The second replica may not be back before the end.
-            assert '"spare"' in (own / "run/events.jsonl").read_text()
-            workers = 4 if len(scores) > 2 else 2
         assert_close(scores, [torch.load(plain / "scores-None.pt")] * workers)
         expected = read_files(plain / "out")
         if "load" in case:  # It has not trained the first epoch.
-            expected = {k: v for k, v in expected.items() if "0" not in k and "-3" not in k}
+            expected = {k: v for k, v in expected.items() if "0" not in k}
         assert len(expected) >= 3
-        found = read_files(own / "out")
-        if case == "lightning-parts-kill":
-            # That epoch's totals lack the lost worker's two batches, and hold nothing of the failed step.
-            assert found.pop("logged in epoch=1.ckpt")["samples"] == 30 - 4
-            del expected["logged in epoch=1.ckpt"]
-        assert_close(found, expected)
+        assert_close(read_files(own / "out"), expected)
 
 
 @pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    "cases",
-    [
-        pytest.param(
-            [f"{name}-load-killterm-single-large" for name in FRAMEWORKS],
-            id="resume",
-        ),
-        pytest.param(["lightning-parts-kill"], id="totals"),
-        pytest.param(["lightning-own-load-single"], id="own"),
-        pytest.param(["lightning-killsave", "transformers-killsave"], id="save"),
-        pytest.param(["accelerate-killeval", "transformers-lora-kill-single"], id="evaluation"),
-        # Only Trainer divides by the step's tokens, so that one process is a reference for any workers.
-        pytest.param(["transformers-default-kill"], id="shrink"),
-        pytest.param([f"{name}-whole-kill-single" for name in FRAMEWORKS], id="unsplit"),
-    ],
+    "features", ["load-killterm-single-large", "killsave", "killeval", "whole-kill-single"]
 )
-def test_variants(tmp_path, cases):
-    compare(tmp_path, *cases)
+def test_variants(tmp_path, features):
+    compare(tmp_path, f"accelerate-{features}")
 
 
 @pytest.mark.release_check
 @pytest.mark.processes
 @pytest.mark.timeout(400)
 def test_a_short_step_is_split_as_between_unsharded_workers(tmp_path):
-    cases = ["lightning-default-single", "accelerate-default-single"]
+    cases = ["accelerate-default-single"]
     launch(tmp_path, *cases, *(f"{case}-replicated" for case in cases))
     for case in cases:
         expected = read_files(tmp_path / f"{case}-replicated/out")
@@ -162,7 +134,7 @@ def test_layers_are_the_outermost_blocks_that_share_no_weights():
 @pytest.mark.timeout(600)
 def test_mixed_precision_gathers_bfloat16_and_saves_float32(tmp_path):
     """The scripts check the type of the gathered weights."""
-    cases = [f"{name}-single-bf16" for name in ("lightning-parts", "transformers", "accelerate")]
+    cases = ["accelerate-single-bf16"]
     launch(tmp_path, *map(name_reference, cases), *cases)
     for case in cases:
         assert (tmp_path / case / "exit").read_text() == "0", (tmp_path / "output.txt").read_text()

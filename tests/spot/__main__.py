@@ -16,7 +16,7 @@ from pathlib import Path
 from shoal.check.files.tolerances import differ_in_figures, get_last_name, is_random_state_file
 from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.spot.machines import Cloud
-from tests.whole_result.accepted import PARTIAL_MEANS
+from tests.whole_result.accepted import FOLLOW_THE_SIZE
 from tests.whole_result.comparison import compare_runs
 from tests.whole_result.launch import ISOLATE, build_environment
 
@@ -127,7 +127,7 @@ def main(arguments):
         faults = check_messages(cloud)
         # An empty directory has no object.
         results = cloud.download()
-    comparison = compare_runs(reference, results, accept=[PARTIAL_MEANS], ignore=["control"])
+    comparison = compare_runs(reference, results, accept=FOLLOW_THE_SIZE, ignore=["control"])
     faults += [str(each) for each in comparison.differences if not is_one_ranks(each)]
     print(f"Compared {len(comparison.compared)} files.")
     print(f"Uploaded {uploaded:,} bytes for {written:,} written: {uploaded / written:.2f}.")

@@ -4,8 +4,7 @@
     python -m tests.whole_result --disturb all --adapt ... -- train.py ARGUMENTS
     python -m tests.whole_result --compare REFERENCE OTHER
 
-A transformers Trainer may differ from torchrun only in times. With --disturb, the reference of a
-Lightning run is an undisturbed run under shoal instead.
+Only times may differ. With --resized, so may rounding and what follows the size.
 The exit code is 1 if a difference is not accepted, and 2 if a run fails.
 """
 
@@ -19,13 +18,11 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.whole_result.accepted import ENTRIES
+from tests.whole_result.accepted import FOLLOW_THE_SIZE
 from tests.whole_result.comparison import compare_exactly, compare_runs
 from tests.whole_result.disturbances import KINDS, DisturbedRun, list_positions, parse_disturbances
 from tests.whole_result.launch import LaunchError, Program
 from tests.whole_result.records import HOOKS, VALUES
-
-CONDITIONAL = {entry.option: entry for entry in ENTRIES if entry.is_conditional}
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -50,7 +47,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--timeout-seconds", type=float, default=900, help="for each run")
     add("--network", action="store_true", help="do not confine the runs to loopback")
     add("--compare", nargs=2, type=Path, metavar=("REFERENCE", "OTHER"), help="run nothing")
-    add("--accept", action="append", default=[], choices=CONDITIONAL, help="a conditional entry")
+    add("--resized", action="store_true", help="the run's size changes")
     add("--ignore", action="append", default=[], metavar="PATTERN", help="paths that are no result")
     add("--no-hooks", action="store_true", help="leave out the hooks, as after a failure or resize")
     add("--all", action="store_true", help="print every difference, also the accepted ones")
@@ -108,11 +105,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not directory.is_dir():
             parser.error(f"{directory} is not a directory.")
     parts = [VALUES] if options.no_hooks or options.disturb else [HOOKS, VALUES]
-    if options.adapt and not options.accept:
-        comparison = compare_exactly(*directories, ignore=options.ignore, parts=parts)
+    if options.resized:
+        comparison = compare_runs(
+            *directories, accept=FOLLOW_THE_SIZE, ignore=options.ignore, parts=parts
+        )
     else:
-        accept = [CONDITIONAL[name] for name in options.accept]
-        comparison = compare_runs(*directories, accept=accept, ignore=options.ignore, parts=parts)
+        comparison = compare_exactly(*directories, ignore=options.ignore, parts=parts)
     print(comparison.format_report(is_complete=options.all))
     if not options.compare:
         report = options.output / "report.txt"

@@ -11,7 +11,7 @@ from pathlib import Path
 from shoal.check.files.differences import Difference, Row
 from shoal.check.files.directories import DirectoryComparer, list_files, read_directory
 from shoal.check.files.readers import EVENT_FILE, FileReader
-from tests.whole_result.accepted import ENTRIES, TIMES, Entry
+from tests.whole_result.accepted import ROUNDING, TIMES, Entry
 from tests.whole_result.records import HOOKS, OWN_DIRECTORY, VALUES, RecordComparer
 
 READER = FileReader(most_elements=2**20)
@@ -40,7 +40,7 @@ class Comparison:
                 lines += (f"  {difference}" for difference in differences)
         lines.append(f"Differences that are not accepted: {len(self.differences)}")
         for first, *others in _group(self.differences):
-            lines.append(f"  {first}{_suggest_entries(first)}")
+            lines.append(f"  {first}")
             if is_complete:
                 lines += (f"  {difference}" for difference in others)
             elif others:
@@ -56,15 +56,14 @@ def compare_runs(
     ignore: Collection[str] = (),
     parts: Collection[str] = (HOOKS, VALUES),
 ) -> Comparison:
-    """Compare the directories in which two runs have worked.
+    """Compare the directories in which two runs have worked, and accept times and rounding.
 
     Args:
-        accept: The conditional entries whose conditions hold for these runs.
+        accept: Further entries, such as ``FOLLOW_THE_SIZE``.
         ignore: Patterns of ``fnmatch`` for relative paths that are no result, such as a cache.
         parts: What to compare of the recorder's rows, if the runs were recorded.
     """
-    entries = [entry for entry in ENTRIES if not entry.is_conditional or entry in accept]
-    return _compare(reference, actual, entries, ignore, parts)
+    return _compare(reference, actual, [TIMES, ROUNDING, *accept], ignore, parts)
 
 
 def compare_exactly(
@@ -74,7 +73,7 @@ def compare_exactly(
     ignore: Collection[str] = (),
     parts: Collection[str] = (HOOKS, VALUES),
 ) -> Comparison:
-    """Like :func:`compare_runs`, but accept only times, as a restarted ``Trainer`` must at a fixed size."""
+    """Like :func:`compare_runs`, but accept only times, as a trainer must at a fixed size."""
     return _compare(reference, actual, [TIMES], ignore, parts)
 
 
@@ -135,8 +134,3 @@ def _name_other_hooks(first: Difference, others: Iterable[Difference]) -> str:
         return ""
     names = {str(each.row.get("hook")).rpartition(".")[2]: None for each in others}
     return f", in {', '.join(names)}"
-
-
-def _suggest_entries(difference: Difference) -> str:
-    names = [entry.option for entry in ENTRIES if entry.is_specific and entry.covers(difference)]
-    return f" (see --accept {', '.join(names)})" if names else ""

@@ -143,10 +143,10 @@ class Subclass(torch.Tensor):
     ],
     ids=["shape", "dtype", "nan", "class", "list"],
 )
-def test_random_numbers_excuse_only_other_figures(runs, other):
-    reference = {"a": torch.ones(2), "b": torch.ones(2)}
-    runs.write("a.pt", reference, {"a": torch.zeros(2), "b": other}, torch.save)
-    assert runs.list_kinds(accepted.RANDOM_NUMBERS) == [("different", "a.pt['b']")]
+def test_a_mean_excuses_only_other_figures(runs, other):
+    reference = {"train_a": torch.ones(2), "train_b": torch.ones(2)}
+    runs.write("a.pt", reference, {"train_a": torch.zeros(2), "train_b": other}, torch.save)
+    assert runs.list_kinds(accepted.MEANS) == [("different", "a.pt['train_b']")]
 
 
 @pytest.mark.parametrize("save", [torch.save, save_pickle, joblib.dump])
@@ -251,19 +251,6 @@ def test_a_second_dated_directory_is_a_fault_but_a_link_to_the_first_is_not(runs
     ]
 
 
-def test_an_evaluations_figures_are_accepted_only_on_request_and_not_its_best_epoch(runs):
-    def build(score, loss, epoch):
-        return {"val_loss": score, "loss": loss, "best": f"epoch={epoch}-val_loss={score}.ckpt"}
-
-    names = ["epoch=1-val_loss=0.5.ckpt", "epoch=1-val_loss=0.6.ckpt"]
-    runs.write(names, build(0.5, 0.1, 1), build(0.6, 0.2, 2), torch.save)
-    assert len(runs.list_faults()) == 4
-    assert runs.list_kinds(accepted.EVALUATION_FIGURES) == [
-        ("different", f"{names[0]}['loss']"),
-        ("different", f"{names[0]}['best']"),
-    ]
-
-
 def build_hook(name, call="fit", stage="train", rank="rank 1 of 2"):
     return {
         "hook": name,
@@ -278,7 +265,6 @@ def build_hook(name, call="fit", stage="train", rank="rank 1 of 2"):
 START, STEP, END = (
     build_hook(f"module.{name}") for name in ("on_train_start", "training_step", "on_train_end")
 )
-LOAD = build_hook("datamodule.train_dataloader")
 SAVE = build_hook("module.on_save_checkpoint")
 VALIDATION = build_hook("module.validation_step", stage="validate")
 TEST = build_hook("module.test_step", "test", "test")
@@ -319,65 +305,44 @@ def write_values(reference, actual, name="a.json"):
     return lambda runs: runs.write(name, reference, actual, save_json)
 
 
-def record_hooks(reference, actual):
-    return lambda runs: runs.record("hooks", reference, actual, rank=1)
-
-
-def record_best_path(runs):
-    rows = ([{"ModelCheckpoint": {"best_model_path": each}}] for each in ("", "best.ckpt"))
-    runs.record("values", *rows, rank=1)
-
-
-OTHER_LOSS = write_values({"loss": 0.5}, {"loss": 0.7})
 EXAMPLES = {
     accepted.TIMES: write_values({"train_runtime": 1.0}, {"train_runtime": 9.0}),
     accepted.ROUNDING: write_values({"grad_norm": 30.0}, {"grad_norm": 30.001}),
-    accepted.DDP_RECORDS: write_values({"forward": "<method>"}, {}),
-    accepted.PRIMARYS_PATHS: record_best_path,
-    accepted.SAVE_HOOKS: record_hooks([END], [SAVE, END]),
-    accepted.EVALUATION_SHARES: record_hooks(
-        [VALIDATION],
-        2 * [VALIDATION | {"torch.distributed": "rank 0 of 1", "trainer": "rank 1 of 1"}],
+    accepted.MEANS: write_values({"loss_epoch": 0.5}, {"loss_epoch": 0.7}),
+    accepted.VALIDATION_COUNTERS: write_values(
+        *({"epoch_loop.val_loop.batch_progress": {"completed": count}} for count in (2, 4))
     ),
-    accepted.EVALUATION_FIGURES: write_values({"eval_loss": 0.5}, {"eval_loss": 0.7}),
-    accepted.TRAINING_METRICS: write_values({"train_acc": 0.5}, {"train_acc": 0.7}),
-    accepted.LOADER_HOOKS: record_hooks([LOAD], [LOAD, LOAD]),
-    accepted.PARTIAL_MEANS: write_values({"loss_epoch": 0.5}, {"loss_epoch": 0.7}),
-    accepted.ANOTHER_SIZE: record_hooks([STEP], 2 * [STEP | {"torch.distributed": "rank 1 of 3"}]),
-    accepted.RANDOM_NUMBERS: OTHER_LOSS,
-    accepted.STREAM_END: OTHER_LOSS,
-    accepted.GATHERS: OTHER_LOSS,
 }
 
 
-@pytest.mark.parametrize("entry", accepted.ENTRIES, ids=lambda entry: entry.name)
+@pytest.mark.parametrize("entry", EXAMPLES, ids=lambda entry: entry.name)
 def test_the_comparison_names_the_entry_that_it_used(runs, entry):
     EXAMPLES[entry](runs)
-    assert bool(runs.list_faults()) == entry.is_conditional
+    assert bool(runs.list_faults()) == (entry in accepted.FOLLOW_THE_SIZE)
     comparison = runs.compare(entry)
     assert (comparison.differences, list(comparison.accepted)) == ([], [entry])
     assert f"Accepted as {entry.name} (" in comparison.format_report()
 
 
-@pytest.mark.parametrize("entry", accepted.ENTRIES, ids=lambda entry: entry.name)
+@pytest.mark.parametrize("entry", EXAMPLES, ids=lambda entry: entry.name)
 def test_an_exact_comparison_accepts_only_times(runs, entry):
     EXAMPLES[entry](runs)
     assert bool(compare_exactly(*runs.directories).differences) == (entry is not accepted.TIMES)
 
 
 def test_the_command_compares_two_directories(runs, capsys):
-    runs.write("a.json", {"eval_loss": 0.5}, {"eval_loss": 0.7}, save_json)
+    runs.write("a.json", {"loss_epoch": 0.5}, {"loss_epoch": 0.7}, save_json)
     runs.write("cache/a.txt", "a", "b")
     arguments = ["--compare", *map(str, runs.directories), "--ignore", "cache"]
     assert main(arguments) == 1
     assert capsys.readouterr().out.splitlines() == [
         "Compared: 1 .json; no hooks or values.",
         "Differences that are not accepted: 1",
-        "  a.json['eval_loss']: different: 0.5 in the reference, 0.7 here (see --accept evaluation)",
+        "  a.json['loss_epoch']: different: 0.5 in the reference, 0.7 here",
     ]
-    assert main([*arguments, "--accept", "evaluation"]) == 0
+    assert main([*arguments, "--resized"]) == 0
     runs.write("a.json", {"loss": 0.5}, {"loss": 0.5000001}, save_json)
-    assert (main(arguments), main([*arguments, "--adapt", "transformers"])) == (0, 1)
+    assert (main(arguments), main([*arguments, "--resized"])) == (1, 0)
     shutil.rmtree(runs.directories[1])
     with pytest.raises(SystemExit):
         main(arguments)

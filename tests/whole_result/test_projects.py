@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.whole_result import accepted
 from tests.whole_result.__main__ import main
-from tests.whole_result.comparison import compare_exactly, compare_runs
+from tests.whole_result.comparison import compare_exactly
 from tests.whole_result.launch import Program, build_environment
 from tests.whole_result.preloaded import INPUTS, SCRIPTS
 from tests.whole_result.records import HOOKS, VALUES, add_recorder, read_records
@@ -73,7 +72,6 @@ def test_the_recorder_changes_no_file(framework, tmp_path):
     command = program.build_shoal_command(framework)
     program.run(command, tmp_path / "plain", is_recorded=False)
     program.run(command, tmp_path / "recorded")
-    comparison = compare_runs(tmp_path / "plain", tmp_path / "recorded", parts=())
+    comparison = compare_exactly(tmp_path / "plain", tmp_path / "recorded", parts=())
     assert not comparison.differences, comparison.format_report()
-    assert set(comparison.accepted) <= {accepted.TIMES}
     assert any("predictions_1" in name for name in comparison.compared)

@@ -36,7 +36,6 @@ TESTED_VERSIONS = {
     "torchdata": "0.11",
     "torchmetrics": "1.9",
     "transformers": "5.27",
-    "trl": "1.21",
 }
 """The version of each library that a report of a missing name recommends."""
 
@@ -204,46 +203,6 @@ TENSORBOARDX = PrivateNames(
     },
     "A failure or a resume may damage its logs.",
 )
-LIGHTNING = PrivateNames(
-    "lightning.pytorch",
-    {
-        "callbacks:ModelCheckpoint": "_last_checkpoint_saved _last_global_step_saved _link_checkpoint",
-        "core:LightningModule": "_device_mesh _trainer",
-        "loggers:CSVLogger": "_experiment _root_dir _save_dir _version",
-        "loggers:TensorBoardLogger": "_experiment _root_dir _version",
-        "loops.evaluation_loop:_EvaluationLoop": "_combined_loader _data_fetcher _data_source "
-        "_is_sequential _results _seen_batches_per_dataloader",
-        "loops.fit_loop:": "_set_sampler_epoch",
-        "loops.fit_loop:_FitLoop": "_data_fetcher _data_source",
-        "loops.training_epoch_loop:_TrainingEpochLoop": "_batches_that_stepped _results "
-        "_broadcast_sigterm_tensor _num_ready_batches_reached _should_accumulate _should_check_val_fx",
-        "strategies:DDPStrategy": "_checkpoint_io _ddp_comm_hook _ddp_comm_wrapper _ddp_kwargs "
-        "_model_averaging_period _precision_plugin _configure_launcher _accelerator _lightning_module "
-        "_model _optimizers _setup_model",
-        "strategies.model_parallel:": "_materialize_distributed_module",
-        "trainer:Trainer": "_accelerator_connector _checkpoint_connector _data_connector "
-        "_logger_connector",
-        "trainer.connectors.callback_connector:_CallbackConnector": "_default_root_dir",
-        "trainer.connectors.checkpoint_connector:_CheckpointConnector": "_loaded_checkpoint",
-        "trainer.connectors.data_connector:": "_resolve_overfit_batches",
-        "trainer.connectors.data_connector:_DataConnector": "_requires_distributed_sampler",
-        "trainer.connectors.logger_connector:_LoggerConnector": "_callback_metrics _logged_metrics",
-        "trainer.connectors.logger_connector.result:_ResultMetric": "_computed _forward_cache",
-        "utilities.data:": "_update_dataloader",
-    },
-)
-STANDALONE_LIGHTNING = replace(LIGHTNING, package="pytorch_lightning")
-TRANSFORMERS = PrivateNames(
-    "transformers",
-    {
-        "integrations:WandbCallback": "_initialized",
-        "trainer:Trainer": "_evaluate _globalstep_last_logged _internal_call "
-        "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _maybe_log_save_evaluate "
-        "_run_epoch _save_checkpoint _save_optimizer_and_scheduler _save_rng_state _save_scaler "
-        "_total_loss_scalar _tr_loss _track_num_input_tokens _train_batch_size",
-        "training_args:TrainingArguments": "_n_gpu _setup_devices",
-    },
-)
 TRAIN_SAMPLER = PrivateNames(
     "transformers",
     {"trainer:Trainer": "_get_train_sampler"},
@@ -309,16 +268,7 @@ TRANSFORMER_BLOCKS = PrivateNames(
     {":PreTrainedModel": "_no_split_modules"},
     "shoal may shard other layers than the model's blocks.",
 )
-# TRL imports each trainer on its first use.
-TRL_TRAINERS = tuple(
-    PrivateNames(f"trl.trainer.{kind.lower()}_trainer", {f":{kind}Trainer": names}, effect)
-    for kinds, names, effect in (
-        ("SFT DPO KTO Reward", "_metrics _total_train_tokens", "Its logged metrics may be wrong."),
-        ("GRPO RLOO Distillation", "_buffered_inputs", "That trainer is unsupported."),
-    )
-    for kind in kinds.split()
-)
-# Most of these are public, but the adapter relies on the modules that hold them.
+# Most of these are public, but the port relies on the modules that hold them.
 ACCELERATE = PrivateNames(
     "accelerate",
     {

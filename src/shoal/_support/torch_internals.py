@@ -257,18 +257,6 @@ def describe_dcp_chunk(file: str, start: int, length_bytes: int) -> Any:
     return _find("torch.distributed.checkpoint.filesystem._StorageInfo")(file, start, length_bytes)
 
 
-def list_hooks_without_fsdp(module: nn.Module) -> dict[str, Any]:
-    """Return copies of an FSDP module's tables of forward hooks, without FSDP's own, by attribute."""
-    state = _attribute("_get_fsdp_state")(module)()
-    tables = {name: _attribute(name)(module) for name in ("_forward_pre_hooks", "_forward_hooks")}
-    return {
-        name: type(table)(
-            item for item in table.items() if getattr(item[1], "__self__", None) is not state
-        )
-        for name, table in tables.items()
-    }
-
-
 _HOOK_TABLES = (
     "_forward_pre_hooks",
     "_forward_hooks",

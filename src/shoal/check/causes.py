@@ -137,16 +137,6 @@ def likely_cause(difference: Difference, *, after_restart: bool, is_split: bool)
     return causes.get(kind) or causes[difference.quantity]
 
 
-def explain_adapted(*, after_restart: bool) -> str:
-    """Explain a difference under ``--adapt``, whose user may not own the script."""
-    if after_restart:
-        return (
-            "A new worker lacks a value that the script keeps outside its trainer, or gets another from "
-            "the script's set-up. Turn off the feature that has it, if the difference matters."
-        )
-    return f"The script's result depends on the number of workers. If the difference matters, {FIX_SIZE}."
-
-
 def explain_repeat(repeat: Row | None, split_batch: int | None) -> str:
     """Explain a difference between sizes under a constant global batch.
 
@@ -195,7 +185,6 @@ def explain_resize_error(
     *,
     has_stale_length: bool = False,
     hold_option: str = "",
-    is_adapted: bool = False,
 ) -> str:
     """Explain an exception that the script raises only after its number of workers has changed.
 
@@ -204,8 +193,6 @@ def explain_resize_error(
         has_stale_length: whether the run has warned about a stored ``len(loader)``.
         hold_option: the one that would keep the number of steps, if the run does not hold its batch yet.
     """
-    if is_adapted:
-        return f"The script depends on the number of workers that it started with, so {FIX_SIZE}."
     hold = f", or hold the batch with {hold_option}" if hold_option else ""
     if place.endswith("lr_scheduler.py"):
         return (

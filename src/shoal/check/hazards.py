@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from shoal.check.causes import FIX_SIZE
 from shoal.check.comparison import join_names
 from shoal.check.scenarios import Outcome, count_run_steps
 from shoal.check.trace import Row
@@ -26,7 +25,7 @@ class Hazard:
 
 
 def find_unfinished_schedules(
-    setup: Row, survey: Sequence[Row], reference: Sequence[Row], *, is_adapted: bool = False
+    setup: Row, survey: Sequence[Row], reference: Sequence[Row]
 ) -> Iterator[Hazard]:
     """Extrapolate each schedule to the end of a real run on two workers.
 
@@ -54,13 +53,10 @@ def find_unfinished_schedules(
         if start < end < _FINISHED_FRACTION * length:
             text = (
                 f"{name} is planned for {length:,} steps, but on two workers it will take about "
-                f"{end:,.0f}, so the learning rate will not reach its final value."
+                f"{end:,.0f}, so the learning rate will not reach its final value. Plan it for that "
+                f"many, or pass it to shoal.init as scheduler= with scheduler_steps={length} in place of "
+                "stepping it."
             )
-            if not is_adapted:
-                text += (
-                    " Plan it for that many, or pass it to shoal.init as scheduler= with "
-                    f"scheduler_steps={length} in place of stepping it."
-                )
             yield Hazard("schedule", text)
 
 
@@ -79,30 +75,24 @@ def find_caveats(outcome: Outcome) -> list[Hazard]:
     return [Hazard("caveat", row["text"]) for row in outcome.of_kind("caveat")]
 
 
-def find_worker_hazards(outcome: Outcome, *, is_adapted: bool = False) -> Iterator[Hazard]:
-    """Report on a run in which two workers ran the script to its end.
-
-    Args:
-        is_adapted: the run has ``--adapt``, so no advice may need an edit of the script.
-    """
+def find_worker_hazards(outcome: Outcome) -> Iterator[Hazard]:
+    """Report on a run in which two workers ran the script to its end."""
     writers: dict[str, set[str]] = {}
     for row in outcome.of_kind("file"):
         writers.setdefault(row["path"], set()).add(row["worker"])
     shared = [path for path, names in writers.items() if len(names) > 1]
     if shared := [path for path in shared if not path.endswith(".lock")]:
-        text = f"Both workers wrote {join_names(shared)}."
-        if not is_adapted:
-            text += " Write under `if fleet.is_primary:`, or put os.environ['SHOAL_WORKER'] in the name."
+        text = (
+            f"Both workers wrote {join_names(shared)}. Write under `if fleet.is_primary:`, or put "
+            "os.environ['SHOAL_WORKER'] in the name."
+        )
         yield Hazard("shared_file", text)
     if places := list(dict.fromkeys(row["place"] for row in outcome.of_kind("guard"))):
         text = (
             f"torch.distributed.is_initialized() was False at {join_names(places)}, so each worker "
-            "ran that code as if it were alone."
+            "ran that code as if it were alone. Call shoal.init_process_group() at the start of the script."
         )
-        if not is_adapted:
-            text += " Call shoal.init_process_group() at the start of the script."
         yield Hazard("guard", text)
-    remedy = FIX_SIZE if is_adapted else "read it at each use"
     for what in ("world size", "rank"):
         reads = [row["place"] for row in outcome.of_kind("early_read") if row["what"] == what]
         if places := list(dict.fromkeys(reads)):
@@ -110,7 +100,7 @@ def find_worker_hazards(outcome: Outcome, *, is_adapted: bool = False) -> Iterat
                 "stored_size",
                 f"The script read the {what} before training, at {join_names(places)}. What it computes "
                 "from that does not follow a resize. If it has to, as for a gather or a mean over "
-                f"the workers, {remedy}.",
+                "the workers, read it at each use.",
             )
     for row in outcome.rows:
         if row["kind"] == "note":

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from itertools import groupby
 from pathlib import Path
 
@@ -28,8 +27,6 @@ _TIME = re.compile(
     r"(?<![a-z])((run)?times?|seconds|elapsed|durations?|speed|per_sec(ond)?)(?![a-z])",
     re.IGNORECASE,
 )
-# Lightning counts the steps that it has begun, which include one that a failure has ended.
-_ATTEMPTS = ("ready", "started")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +52,7 @@ class LeftFiles:
     run_dir: Path
 
     def compare(
-        self, other: LeftFiles, read_repeat: Callable[[], LeftFiles | None], *, is_adapted: bool
+        self, other: LeftFiles, read_repeat: Callable[[], LeftFiles | None]
     ) -> Iterator[Finding]:
         """Yield a finding for each file in which a disturbed run differs from this undisturbed one.
 
@@ -67,8 +64,7 @@ class LeftFiles:
             return
         repeat = read_repeat()
         unrepeatable = self._list_differences(repeat) if repeat else ()
-        find_doubt = partial(self._find_doubt, is_adapted=is_adapted)
-        yield from self.list_findings(differences, unrepeatable, find_doubt)
+        yield from self.list_findings(differences, unrepeatable, self._find_doubt)
 
     def may_have_weights(self) -> bool:
         """Return whether a file has a tensor of floats, or an unknown format."""
@@ -115,7 +111,7 @@ class LeftFiles:
             directory = directory.directories.get(parent, Directory())
         return directory.files.get(name)
 
-    def _find_doubt(self, difference: Difference, *, is_adapted: bool) -> str:
+    def _find_doubt(self, difference: Difference) -> str:
         content = self._find_content(difference)
         form = content.format if content else None
         is_whole_file = not difference.keys
@@ -128,7 +124,7 @@ class LeftFiles:
             return "That is harmless in a log of what each process did."
         if tolerances.is_partial_mean(difference):
             return "A mean over training steps lacks the batches of a lost worker."
-        if not is_adapted and (form is Format.ROWS or is_extra_file):
+        if form is Format.ROWS or is_extra_file:
             return "A new process repeats code, and lacks the values that the script has not registered."
         return ""
 
@@ -177,8 +173,6 @@ def _is_expected(difference: Difference) -> bool:
         return True
     if _ANY_WORKER in difference.source and difference.kind is not Kind.CHANGED:
         return True  # It covers only a part of the run.
-    if difference.keys[:1] == ("loops",) and _counts_attempts(difference):
-        return True
     values = difference.reference, difference.actual
     if all(isinstance(value, str) for value in values):
         first, second = (_WORKER.sub(_ANY_WORKER, value) for value in values)
@@ -205,10 +199,6 @@ def _is_named_as_time(difference: Difference) -> bool:
     if difference.kind is not Kind.CHANGED or (isinstance(reference, Array) and reference.shape):
         return False
     return bool(_TIME.search(tolerances.get_last_name(difference)))
-
-
-def _counts_attempts(difference: Difference) -> bool:
-    return difference.keys[-1] in _ATTEMPTS or "zero_grad" in difference.keys
 
 
 def _pair_misplaced(differences: Sequence[Difference]) -> dict[str, str]:

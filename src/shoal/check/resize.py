@@ -83,7 +83,7 @@ def find_obstacle(setup: Row) -> str:
 def find_skip_obstacle(setup: Row) -> str:
     """Return why the run's position cannot be moved ahead, if it cannot."""
     if setup["has_adapter"]:
-        return "the loop counts its steps itself, as a trainer does"
+        return "the loop counts its steps itself, as an Accelerator does"
     if setup["is_stream"]:
         return "a stream would have to be read to its end"
     if setup["has_own_data"]:
@@ -163,9 +163,7 @@ def _qualify_batch(advice: str) -> str:
     return re.sub(r"(--global-batch |split:)\d+", r"\g<0> (for a start on two workers)", advice)
 
 
-def explain_error(
-    error: Difference, outcome: Outcome, setup: Row, *, is_adapted: bool = False
-) -> Difference:
+def explain_error(error: Difference, outcome: Outcome, setup: Row) -> Difference:
     """Add the situation and the remedy to an error that the script has only at another size."""
     rows = [row for row in outcome.of_kind("error") if row["worker"] == error.worker]
     if not rows:
@@ -183,18 +181,12 @@ def explain_error(
     error = replace(error, detail=f"{situation}: {error.detail}")
     if rows[0].get("is_refusal"):  # Its text has a remedy.
         has_other_order = number >= 2 * size and rows[0]["raised_in"].endswith("epoch_readers.py")
-        cause = (
-            causes.explain_resize_error(is_adapted=True)
-            if is_adapted
-            else causes.SAMPLER_FOLLOWS_SIZE
-        )
-        return replace(error, cause=cause) if has_other_order else error
+        return replace(error, cause=causes.SAMPLER_FOLLOWS_SIZE) if has_other_order else error
     sources = {row["source"] for row in outcome.of_kind("resize_warning")}
     cause = causes.explain_resize_error(
         rows[0].get("raised_in", ""),
         has_stale_length=STALE_LENGTH in sources,
         hold_option="" if is_held else setup["hold_option"],
-        is_adapted=is_adapted,
     )
     return replace(error, cause=_qualify_batch(cause))
 

@@ -66,7 +66,7 @@ def check_script(
     scratch = Path(tempfile.mkdtemp(prefix="shoal-check-")).resolve()
     for name in ("originals", "tmp"):
         (scratch / name).mkdir()
-    if config.restarts_trainer:
+    if config.overrides.adapt is not None:
         check = TrainerCheck(config, scratch, announce)
     else:
         check = _ScriptCheck(_add_tracing(config, scratch), scratch, announce)
@@ -155,7 +155,6 @@ class _ScriptCheck:
         self.report = CheckReport()
         self._config = config
         self._user_overrides = config.overrides
-        self._is_adapted = config.overrides.adapt is not None
         self._imposes_batch = False
         # The name of the user's policy if that holds the batch, and its samples.
         self._held_policy = ""
@@ -186,9 +185,6 @@ class _ScriptCheck:
             if error := survey.find_error():
                 self._conclude("failed", error)
                 return
-            if framework := self._config.overrides.adapt:
-                untrained = f"The script ended without training a {framework} Trainer."
-                raise UsageError(survey.message.rpartition("shoal: ")[2] or untrained)
             raise UsageError(
                 "The script ended without training through shoal. Call shoal.init(model, "
                 "optimizer), and train with fleet.batches, backward and step."
@@ -229,19 +225,16 @@ class _ScriptCheck:
         report.epochs = len({row["epoch"] for row in _first_worker(self._reference.steps)})
         report.global_batch = plan.global_batch
         traces = map(_first_worker, (survey.steps, self._reference.steps))
-        self._warn(
-            *hazards.find_unfinished_schedules(self._setup, *traces, is_adapted=self._is_adapted)
-        )
+        self._warn(*hazards.find_unfinished_schedules(self._setup, *traces))
         self._skip_expected_differences()
         if self._follows_seed(survey, reference) and self._run_scenarios():
             self._check_resize(plan)
         if self._temporaries and report.difference is None:
             text = (
                 f"After a restart, {join_names(sorted(self._temporaries))} had other values "
-                "until the next step or epoch. That changed nothing else that was compared."
+                "until the next step or epoch. That changed nothing else that was compared. Register "
+                "what you need, and name the rest in fleet.ignore_state."
             )
-            if not self._is_adapted:
-                text += " Register what you need, and name the rest in fleet.ignore_state."
             self._warn(Hazard("note", text))
         if self._temporary_parts and report.difference is None:
             text = (
@@ -336,7 +329,7 @@ class _ScriptCheck:
         outcome = self._launch(f"two {self._unit}", 2, [None], finish_step=last)
         self._two_workers = outcome.steps
         self._fails_after_training = outcome.find_error(after_training=True) is not None
-        self._warn(*hazards.find_worker_hazards(outcome, is_adapted=self._is_adapted))
+        self._warn(*hazards.find_worker_hazards(outcome))
         if self._reference.workers == 2:
             self._reference.repeat = outcome
         if not self._agrees(self._reference, outcome, outcome.find_error()):
@@ -356,7 +349,7 @@ class _ScriptCheck:
         late = choose_late_step(_first_worker(reference.steps), max(boundary, middle)) or last
         # A worker announces its leave in one more step.
         stops = sorted({max(1, step - 1) for step in (middle, boundary, late) if step < last})
-        # A trainer evaluates, saves and calls its hooks at an epoch's end, and a stop may come amid them.
+        # An Accelerate script evaluates and saves at an epoch's end, and a stop may come amid them.
         ends = [row["step"] for row in reference.steps if row["ends_epoch"] and row["step"] < last]
         free = [step for step in ends if {step - 1, step}.isdisjoint(stops)]
         evaluated = (free or ends or [None])[0] if self._setup["has_adapter"] else None
@@ -406,7 +399,7 @@ class _ScriptCheck:
         error = joined.find_error(is_kill_planned=True)
         if error and error.worker == instructions["survivor"] and not joined.is_refused:
             # The same kill did no harm at a fixed size.
-            error = replace(error, cause=causes.explain_resize_error(is_adapted=self._is_adapted))
+            error = replace(error, cause=causes.explain_resize_error())
         if not self._agrees(self._reference, joined, error):
             return False
         if not comparison.list_restarts(joined.steps):
@@ -434,7 +427,7 @@ class _ScriptCheck:
             return True
         error = left.find_error()
         if error and not left.is_refused:
-            error = replace(error, cause=causes.explain_resize_error(is_adapted=self._is_adapted))
+            error = replace(error, cause=causes.explain_resize_error())
         return self._agrees(self._reference, left, error)
 
     def _check_resize(self, plan: CheckPlan) -> None:
@@ -465,7 +458,7 @@ class _ScriptCheck:
         if error := find_error(outcome):
             self._conclude(
                 "different",
-                resize.explain_error(error, outcome, setup, is_adapted=self._is_adapted),
+                resize.explain_error(error, outcome, setup),
                 "resize",
             )
         else:
@@ -585,8 +578,6 @@ class _ScriptCheck:
                 continue
             if has_other_size and _is_edited_after_resize(difference, reference, outcome):
                 cause = causes.STATISTICS_FOLLOW_SIZE
-                if self._is_adapted:
-                    cause = causes.explain_resize_error(is_adapted=True)
                 self._conclude("different", replace(difference, cause=cause), scenario)
                 self._statistics_follow_size = True
                 continue
@@ -666,7 +657,7 @@ class _ScriptCheck:
         ):
             return ""  # It differs between the ranks of one run.
         if self._held_policy == "split":
-            return "" if self._is_adapted else causes.SPLIT_FOLLOWS_SIZE
+            return causes.SPLIT_FOLLOWS_SIZE
         return self._explain_repeat(None)
 
     def _list_repeats(self, outcome: Outcome) -> list[Row]:
@@ -722,8 +713,6 @@ class _ScriptCheck:
         """Return the likely cause. ``restarts`` has the first steps of the new workers up to then."""
         if self._repeat_differs(difference, reference):
             return causes.NOT_REPEATABLE
-        if self._is_adapted:
-            return causes.explain_adapted(after_restart=bool(restarts))
         if self._split_entries is None:
             self._split_entries = comparison.list_split_entries(self._two_workers)
         is_split = (difference.quantity, difference.name) in self._split_entries
@@ -747,7 +736,7 @@ class _ScriptCheck:
         self.report.compared_files = list(reference.files.directory.list_paths())
         restarts = comparison.list_restarts(outcome.steps)
         for finding in reference.files.compare(
-            outcome.files, lambda: self._repeat(reference).files, is_adapted=self._is_adapted
+            outcome.files, lambda: self._repeat(reference).files
         ):
             name = f"{FILE} {finding.path}: {finding.entry}"
             found = Difference(

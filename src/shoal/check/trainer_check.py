@@ -24,6 +24,7 @@ from shoal.check.hazards import Hazard
 from shoal.check.report import CheckReport
 from shoal.check.scenarios import CheckInterrupted, undo_without_interruption
 from shoal.check.trace import FILE, Instructions, Row, read_trace
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, count_gpus
 from shoal.launcher.membership.restart_policy import INTERRUPTED
@@ -195,7 +196,9 @@ class TrainerCheck:
             )
 
     def _run_reference(self, suffix: str = "") -> _Run:
-        if self._config.allows_fsdp:  # torchrun would not shard the model.
+        overrides = self._config.overrides
+        # torchrun would neither shard the model nor change the batch.
+        if self._config.allows_fsdp or overrides != RunOverrides(adapt=overrides.adapt):
             return self._run(f"undisturbed{suffix}", self._launch_shoal)
         return self._run(f"torchrun{suffix}", self._launch_torchrun)
 

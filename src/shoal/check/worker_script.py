@@ -15,7 +15,6 @@ import os
 import sys
 import sysconfig
 import traceback
-from pathlib import Path
 from typing import Any
 
 from shoal._support.patches import Patch
@@ -32,7 +31,7 @@ from shoal.launcher.worker.worker_main import (
     was_unneeded,
 )
 
-# These libraries work without a process group, by themselves or through an adapter.
+# These libraries work without a process group, by themselves or through a port.
 _KNOWN_LIBRARIES = frozenset(
     {"torch", "shoal", "transformers", "accelerate", "peft", "datasets", "torchmetrics"}
     | {"lightning", "lightning_fabric", "pytorch_lightning", "lightning_utilities"}
@@ -120,9 +119,7 @@ def record_caveats(trace: TraceWriter) -> None:
     seen = SeenWarnings()
 
     def write(record: logging.LogRecord) -> bool:
-        # Under --adapt, many of those variables travel. The comparison names the ones that do not.
-        is_search = worker_env.is_adapted and Path(record.pathname).parent.name == "variables"
-        if not is_search and seen.add(text := record.getMessage()):
+        if seen.add(text := record.getMessage()):
             trace.write("caveat", text=text)
         return False
 

@@ -36,7 +36,6 @@ from torch.utils.data import (
 
 from shoal._support import trees
 from shoal._support.patches import Patch
-from shoal._support.worker_env import worker_env
 from shoal.data.order import MAX_SAMPLES, Indices
 from shoal.data.randomness import GlobalRandomState, SampleRandomness
 from shoal.data.sources import Collate, ListIndexed, Members
@@ -311,19 +310,16 @@ def parse_loader(
 
 
 def _refuse_own_iter(kind: type[Any]) -> None:
-    """Refuse a subclass whose ``__iter__`` may change the batches. Under ``--adapt``, only warn."""
+    """Refuse a subclass whose ``__iter__`` may change the batches."""
     kind = getattr(kind, "unregistered_class", kind)  # A registered loader's __iter__ is shoal's.
     # These loaders only set the epoch and move batches to the device, which shoal does too.
-    is_known = kind.__module__.startswith(("accelerate.", "litdata.", "swift.dataloader.shard"))
+    is_known = kind.__module__.startswith(("accelerate.", "litdata."))
     if is_known or _has_torchs_iter(kind):
         return
-    problem = f"shoal reads the loader's data set itself, so {kind.__name__}.__iter__ does not run."
-    if not worker_env.is_adapted:
-        raise UsageError(
-            f"{problem} Pass a plain DataLoader, and move any processing of its batches into "
-            "collate_fn or your loop."
-        )
-    _log.warning("%s If it changes the batches, run without --adapt.", problem)
+    raise UsageError(
+        f"shoal reads the loader's data set itself, so {kind.__name__}.__iter__ does not run. Pass a plain "
+        "DataLoader, and move any processing of its batches into collate_fn or your loop."
+    )
 
 
 def _unpack(loader: Any) -> LoaderSettings:
@@ -694,10 +690,6 @@ def may_remember_epochs(settings: LoaderSettings) -> bool:
         return True
     if _iterates_as_in_torch(sampler):
         return False
-    # An adapter's sampler says if the trial below would advance a generator that its copy shares.
-    inner = getattr(getattr(sampler, "sampler", None), "batch_sampler", None)
-    if any(getattr(one, "has_shared_generators", False) for one in (sampler, inner)):
-        return True
     # A sampler with set_epoch may still shuffle a list in place, or keep a generator.
     copied = replace(
         settings, sampler=copy_sampler(settings.sampler, settings.dataset), generator=None

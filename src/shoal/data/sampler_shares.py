@@ -285,21 +285,6 @@ def keep_shares(owner: object) -> None:
         _followers.pop(key, None)
 
 
-def restore_size(owner: object, ranks: int) -> None:
-    """Give a training loader's samplers the run's ``ranks``, if they were created for the present workers.
-
-    Between two trainings, ``torch.distributed`` has those workers. A subclass that computes its length in
-    its own way stays as it is.
-    """
-    for key in _find_followers(owner):
-        sampler = _followers[key].reference()
-        if sampler is None or sampler.num_replicas == ranks:
-            continue
-        own = find_standard_share(sampler, sampler.rank, sampler.num_replicas)
-        if all(getattr(sampler, name) == value for name, value in own.items()):
-            vars(sampler).update(find_standard_share(sampler, min(sampler.rank, ranks - 1), ranks))
-
-
 def follow_position(owner: object, find_position: FindPosition) -> None:
     """Let the samplers in a loader follow another position."""
     for key in _find_followers(owner):

@@ -19,7 +19,6 @@ import copy
 import importlib.util
 import inspect
 import logging
-import math
 import pickle
 import time
 import zlib
@@ -38,7 +37,6 @@ from shoal._support import private_names
 from shoal._support.classes import qualify
 from shoal._support.torch_internals import iterator_of, stop_loader_processes, tree_map_only
 from shoal._support.trees import CHECKSUM_VERSION, attributes_of, checksum
-from shoal._support.worker_env import worker_env
 from shoal.data.draws import loader_process_options, start_loader
 from shoal.data.loaders import LoaderSettings, set_epoch
 from shoal.data.randomness import GlobalRandomState, SampleRandomness, sample_seed
@@ -52,16 +50,6 @@ REPEAT_SECONDS = 5.0
 """How long a new reader repeats earlier passes in full. It then repeats only their first steps."""
 StreamPosition = dict[str, Any]
 _SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
-
-
-class JoinedStreams(IterableDataset[Any]):
-    """An adapter's stream, which reads the script's. Its own ``set_epoch`` says nothing about those."""
-
-    may_remember_passes = False
-
-    def continues_passes(self) -> bool:
-        """Whether a pass does depend on the earlier ones. Only a worker that has missed some asks."""
-        return False
 
 
 class Stream:
@@ -81,8 +69,6 @@ class Stream:
     def may_remember_passes(self) -> bool:
         """Whether a pass can depend on earlier ones in a way that neither an epoch nor a state shows."""
         settings = self.settings
-        if isinstance(settings.dataset, JoinedStreams):
-            return settings.dataset.may_remember_passes
         if hasattr(settings.dataset, "set_epoch"):
             return False
         # Such a stream gets new processes for each pass, which could not otherwise load a state.
@@ -348,10 +334,6 @@ def repeat_passes(stream: Stream, passes: list[StreamPosition], *, seed: int) ->
     if stream.is_iterator and any(each["has_ended"] for each in passes):
         return  # nothing would be left of it, so the script makes a new one for each epoch
     deadline = time.monotonic() + REPEAT_SECONDS
-    if isinstance(joined := stream.settings.dataset, JoinedStreams):
-        if not joined.continues_passes():
-            return
-        deadline = math.inf
     repeats_itself = len(passes) > 1 and len({each["checksum"] for each in passes}) == 1
     for each in passes:
         version = _checksum_version(stream, each)
@@ -437,8 +419,6 @@ def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> Strea
             "For a stream that cannot repeat its samples, pass replayable=False. If only their "
             'augmentation differs, pass worker_data="unchecked".'
         )
-        if worker_env.is_adapted:
-            remedy = "A tool whose stream cannot repeat its samples can only run without --adapt."
         raise UsageError(
             f"The stream's first {bookmark['offset']:,} samples in epoch {epoch} differ from those that "
             f"the run has trained. Use the run's files, seed and num_workers. {remedy}{note}"

@@ -11,7 +11,7 @@ _MISSING = object()
 _DEFAULTS = WorldDefaults()
 _OPTIONAL_MEMBERS = tuple(name for name in vars(WorldDefaults) if not name.startswith("_"))
 # shoal finds these through ``isinstance`` with a protocol, which ignores ``__getattr__``.
-_PROTOCOL_METHODS = ("connect_rows", "exchange_rows", "hold_changes", "release_changes")
+_PROTOCOL_METHODS = ("connect_rows", "exchange_rows")
 
 
 def complete_world(world: object) -> World:

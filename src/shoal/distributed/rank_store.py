@@ -4,9 +4,6 @@ A worker *publishes* a record of its rank's state at each step boundary. That se
 for nothing, so it adds no collective to a step. A worker that needs the other ranks' states, for a checkpoint
 or after a change of membership, *collects* the records that the members hold.
 
-A state that grows is a *journal* instead: records that each hold one entry, of which a keeper keeps all. The
-first two fields of such a record's stamp are the journal's generation and the entry's index.
-
 This module has the bookkeeping, and the store of a world without peers. Worlds add the transport.
 """
 
@@ -25,10 +22,6 @@ _KEPT_RECORDS = 8
 _KEPT_WHOLE = 3
 BATCHES_END = 2
 """The place after an epoch's last step. Its record is kept until the next step, for a checkpoint."""
-JOURNAL = -2
-"""The place of a journal's entry."""
-# A rank's new worker may begin a journal while another member has yet to read the one before.
-_KEPT_GENERATIONS = 2
 
 
 class Stamp(NamedTuple):
@@ -81,37 +74,6 @@ def take_records(buffer: bytearray) -> list[RankRecord]:
     return records
 
 
-class Journals:
-    """The latest journals of some ranks."""
-
-    def __init__(self, records: Iterable[RankRecord] = ()) -> None:
-        self._by_rank: dict[int, dict[int, list[RankRecord]]] = {}
-        for record in records:
-            self.add(record)
-
-    def add(self, record: RankRecord) -> None:
-        """Take an entry, unless it is known or follows a gap."""
-        generation, index, _ = record.stamp
-        journals = self._by_rank.setdefault(record.rank, {})
-        if index == len(journals.get(generation, ())):
-            journals.setdefault(generation, []).append(record)
-        if len(journals) > _KEPT_GENERATIONS:
-            del journals[min(journals)]
-
-    def find_next_generation(self, rank: int) -> int:
-        return max(self._by_rank.get(rank, ()), default=-1) + 1
-
-    def list_newest_first(self, generations: int = _KEPT_GENERATIONS) -> list[list[RankRecord]]:
-        return [
-            journals[generation]
-            for journals in self._by_rank.values()
-            for generation in sorted(journals, reverse=True)[:generations]
-        ]
-
-    def list_records(self, generations: int = _KEPT_GENERATIONS) -> list[RankRecord]:
-        return [record for journal in self.list_newest_first(generations) for record in journal]
-
-
 class RankStore:
     """The latest records of this worker, and of the peers whose copies it keeps. Thread-safe.
 
@@ -128,15 +90,11 @@ class RankStore:
         self._at_batches_end: dict[int, RankRecord] = {}
         # Each rank's last record before its latest step, which a catch-up may undo.
         self._before_step: dict[int, RankRecord] = {}
-        self._journals = Journals()
 
     def add(self, records: Iterable[RankRecord]) -> None:
         with self._lock:
             for record in records:
                 self.is_in_use = True
-                if record.stamp.place == JOURNAL:
-                    self._journals.add(record)
-                    continue
                 history = self._records.setdefault(record.rank, [])
                 if history and history[-1].stamp.step < record.stamp.step and history[-1].declared:
                     self._before_step[record.rank] = history[-1]
@@ -159,7 +117,7 @@ class RankStore:
             latest = [record for history in self._records.values() for record in history]
             kept = [*self._before_step.values(), *self._at_batches_end.values()]
             older = [record for record in kept if record not in latest]
-            return older + latest + self._journals.list_records()
+            return older + latest
 
     def discard_after(self, commits: int) -> None:
         """Forget the records of a lost worker that had committed a step which the others now retry."""

@@ -1,6 +1,6 @@
-"""What :mod:`shoal.integrations` may use of a fleet besides its public methods.
+"""What :mod:`shoal.ports` may use of a fleet besides its public methods.
 
-These are not on :class:`~shoal.Fleet`, because a public name is permanent. No adapter reads a private
+These are not on :class:`~shoal.Fleet`, because a public name is permanent. No port reads a private
 attribute of a fleet: what one needs is added here.
 """
 
@@ -18,7 +18,7 @@ class AdapterInterface:
 
     Attributes:
         strategy: Names the members, and builds the output model of a sync rule.
-        session: The worker's components. Adapters read them and call their methods.
+        session: The worker's components. A port reads them and calls their methods.
         progress: The run's position. Unlike ``fleet.step_count``, reading it never joins the fleet.
         held_batch: Warns about code that a held batch makes run more often than under DDP.
     """
@@ -38,10 +38,6 @@ class AdapterInterface:
         """Keep ``step_count`` and ``epoch`` from joining, so that a framework can load a checkpoint first."""
         self._fleet._joins_when_read = False
 
-    def checkpoint_after_stopped_epoch(self) -> None:
-        """After a stop inside an epoch, let the last checkpoint include the rest of that epoch's body."""
-        self._fleet._loop.results.repeats_stopped_epoch = False
-
     def open_collectives(self, is_local: Callable[[], bool]) -> FleetPeers:
         """Return collectives for the framework's own calls, which work inside a step and between steps.
 
@@ -52,10 +48,6 @@ class AdapterInterface:
         peers = FleetPeers(self._fleet._loop)
         peers.enable()
         return peers
-
-    def follow_rank_zero(self, micro_batches: int) -> None:
-        """Let only a step's first ``micro_batches``, those of DDP's rank 0, update running statistics."""
-        self.session.executor.buffer_sync.follow_rank_zero(micro_batches)
 
     def undo_rest_of_step(self) -> None:
         """After a failed step, take back what the rest of the script's loop body does to the state."""

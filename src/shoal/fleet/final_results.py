@@ -34,7 +34,6 @@ class FinalResults:
 
     Attributes:
         is_pending: set by a ``break``, until the script shows that no exception caused it.
-        repeats_stopped_epoch: whether a resume runs the rest of an epoch's body again after a stop in it.
         write_error: why the disk did not take the final model, unless the launcher was told.
     """
 
@@ -43,7 +42,6 @@ class FinalResults:
         self._session = strategy.session
         self.is_pending = False
         self.write_error = ""
-        self.repeats_stopped_epoch = True
         self._state_at_leave: dict[str, Any] | None = None
         self.sharded_files = None
         if self._session.executor.sharded is not None:
@@ -71,7 +69,7 @@ class FinalResults:
         objects as they are now.
         """
         session = self._session
-        if session.checkpoints is None or not self.repeats_stopped_epoch:
+        if session.checkpoints is None:
             return
         if not session.member.writes_checkpoints:
             if session.executor.sharded is not None:
@@ -110,8 +108,8 @@ class FinalResults:
         session.steps.report("user")
 
     def _fetch_earlier_files(self) -> None:
-        """The code after the loop may load what an earlier primary has saved. A trainer asks by itself."""
-        if (saved := find_saved_files()) is not None and not saved.has_trainer:
+        """The code after the loop may load what an earlier primary has saved."""
+        if (saved := find_saved_files()) is not None:
             with self._session.recorder.busy():
                 download_remaining_files(saved)
 
@@ -158,9 +156,8 @@ class FinalResults:
                 "step": session.progress.step,
                 "samples": session.progress.cursor,
             }
-            # The script's end needs every member: for its shard, or for its share of a tool's test.
-            needs_members = session.executor.sharded is not None or worker_env.is_adapted
-            if needs_members and session.membership is not None:
+            # The script's end needs every member's shard.
+            if session.executor.sharded is not None and session.membership is not None:
                 row["holders"] = list(session.membership.names)  # only for the supervisor
             session.recorder.event({"kind": "finish", **row})
 
@@ -183,13 +180,11 @@ class FinalResults:
                 return {}
         self.claim()
         # After a stop in mid-epoch, the writer has stored the state from before the epoch's end.
-        is_stopped = session.progress.stopped is StopPoint.IN_EPOCH and self.repeats_stopped_epoch
+        is_stopped = session.progress.stopped is StopPoint.IN_EPOCH
         self._is_checkpointed = is_stopped and session.checkpoints.has_step(session.progress.step)
         return self._write_files(None, with_model=True)
 
     def _write_model_or_shard(self, *, with_model: bool) -> dict[str, object]:
-        if worker_env.is_adapted:  # The tool saves its own model.
-            return {"model_error": ""}
         if with_model and (run_dir := self._session.recorder.run_dir) is not None:
             return {"model_error": self._try_model(run_dir / "model.safetensors")}
         if self.sharded_files is not None:

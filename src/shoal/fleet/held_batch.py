@@ -7,12 +7,11 @@ model. A split batch repeats nothing, but its shares can be unequal.
 
 from __future__ import annotations
 
-import inspect
 import logging
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -175,13 +174,6 @@ class HeldBatchCheck:
                 )
 
     # The warnings
-
-    def warn_about_hook(self, hook: Callable[..., Any]) -> None:
-        """Report a framework's hook that runs for each micro-batch."""
-        code = getattr(inspect.unwrap(hook), "__code__", None)
-        line = f" at {code.co_filename}:{code.co_firstlineno}" if code else ""
-        name = getattr(hook, "__qualname__", "a hook")
-        self.warn(f"runs {name}{line}", "more often than without shoal")
 
     def warn(self, action: str, consequence: str) -> None:
         if not self.is_enabled:

@@ -20,7 +20,6 @@ from shoal._support.worker_thread import set_worker_gpu
 from shoal.errors import UNUSABLE_DEVICE, UsageError
 from shoal.fleet import default_group
 from shoal.fleet.checks.missing_gpu import check_cpu_is_meant
-from shoal.fleet.script.advice import advise
 from shoal.fleet.step.other_modules import list_wrappers
 
 _log = logging.getLogger(__name__)
@@ -73,12 +72,8 @@ def resolve_device(
         name = "cuda" if torch.cuda.is_available() and not stays_on_cpu else "cpu"
         if stays_on_cpu and torch.cuda.is_available() and default_group.read_backend() != "gloo":
             _log.warning(
-                "The script has wrapped its model in DDP on the CPU, so it trains there.%s",
-                advise(
-                    'To use this machine\'s GPUs, move the model first, or pass device="cuda" to '
-                    "shoal.init.",
-                    "To use this machine's GPUs, choose them in the tool's options.",
-                ),
+                "The script has wrapped its model in DDP on the CPU, so it trains there. To use this "
+                'machine\'s GPUs, move the model first, or pass device="cuda" to shoal.init.',
                 extra=EVENT,
             )
     try:
@@ -104,14 +99,10 @@ def resolve_device(
         # Following the script would break those that choose by rank, and rely on this move after a resize.
         _log.warning(
             "The script has put its model on %s, but this worker's GPU is cuda:%d, so shoal moves the "
-            "model there.%s",
+            "model there. Choose the GPU by LOCAL_RANK, or pass the script's choice to shoal.init as "
+            "its device argument.",
             script_device,
             index,
-            advise(
-                "Choose the GPU by LOCAL_RANK, or pass the script's choice to shoal.init as its device "
-                "argument.",
-                "To choose the GPUs, set CUDA_VISIBLE_DEVICES.",
-            ),
         )
     torch.cuda.set_device(index)
     set_worker_gpu(index)

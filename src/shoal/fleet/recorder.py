@@ -19,10 +19,8 @@ from shoal import __version__
 from shoal._support.history import BoundedJournal
 from shoal._support.warning_log import EVENT
 from shoal.distributed.base import Change, World
-from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.optim.combined import split
-from shoal.fleet.script.advice import advise
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.attempt import CommittedStep
@@ -139,7 +137,7 @@ class RunRecorder:
         self._checked_workers.add(workers)
         if 0 not in plan.membership.ranks:
             return
-        micro_batch, ddp_ranks = batching.micro_batch, batching.ddp_ranks
+        micro_batch = batching.micro_batch
         if batching.is_split:
             _log.warning(
                 "%d of %d workers get no samples, because a pass has only %d. Run no more workers than "
@@ -148,32 +146,18 @@ class RunRecorder:
                 workers,
                 batching.pass_samples,
             )
-        elif ddp_ranks:
-            _log.warning(
-                "%d of %d workers are idle, because each step is that of torchrun with a world size of "
-                "%d. Run no more workers than that, or start a new run with --world-size %d.",
-                workers - ddp_ranks,
-                workers,
-                ddp_ranks,
-                workers,
-            )
         else:
             idle = idle_workers(plan.global_batch, micro_batch, workers)
-            options = "pass a larger --global-batch"
-            if workers <= plan.global_batch:
-                options = "give the tool a smaller batch per device and more accumulation steps"
-            if RunOverrides.from_environment().global_batch is None:
-                options = f"start a new run with --world-size {workers}"
             remedy = f"{idle_remedy(plan.global_batch, workers)}."
             if not has_process_group:
                 remedy += " With loss.backward(), also call shoal.init_process_group() at the top."
             _log.warning(
-                "%d of %d workers get no samples with a global batch of %d and micro-batches of %d:%s",
+                "%d of %d workers get no samples with a global batch of %d and micro-batches of %d: %s",
                 idle,
                 workers,
                 plan.global_batch,
                 micro_batch,
-                advise(remedy, f"run at most {workers - idle} worker(s), or {options}."),
+                remedy,
             )
 
     def record_step(

@@ -76,9 +76,8 @@ class RepeatedCode:
         """Copy the state of peers that have already run the rest of this epoch's body."""
         session = self._session
         epoch = session.epochs.current
-        # A trainer finds its own place, and replicas that differ each run that code for themselves.
-        repeats_peers = session.epochs.repeats_body and session.has_equal_replicas
-        if not repeats_peers or epoch is None or self._rollback.is_pending:
+        # Replicas that differ each run that code for themselves.
+        if not session.has_equal_replicas or epoch is None or self._rollback.is_pending:
             return
         peers_collective = session.worker_state.expected_kind
         if peers_collective == "evaluate":

@@ -1,7 +1,7 @@
 """Replace attributes of a framework's objects for the duration of a block.
 
-A script may pickle or copy such an object in a hook, as it can under DDP. The functions that an adapter
-has set are left out then, because they belong to this process's fleet.
+A script may pickle or copy such an object in a hook, as it can under DDP. The functions that shoal
+has set are left out then, because they belong to this process's run.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from shoal._support.patches import Patch
 _ATTRIBUTES = Patch(
     "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics, and the "
     "entries of their classes in `copyreg.dispatch_table`",
-    active="During one call of an adapter, at most until training ends",
-    purpose="The framework's own code then runs with the fleet's backward pass, ranks and gathers. "
+    active="During one call of the framework, at most until training ends",
+    purpose="The framework's own code then runs with shoal's hooks, counters and ranks. "
     "Pickles and copies get the original attributes.",
 )
 
@@ -69,11 +69,6 @@ def read_own_attributes(obj: object, omitted: Collection[str] = ()) -> dict[str,
     """Return an object's attributes as they are without the functions of :func:`patching`."""
     attributes = _undo_functions(obj, vars(obj))
     return {name: value for name, value in attributes.items() if name not in omitted}
-
-
-def reduce_as(kind: type, attributes: dict[str, Any]) -> tuple[Any, ...]:
-    """Return a result for ``__reduce_ex__`` that is loaded as an instance of another class."""
-    return object.__new__, (kind,), attributes
 
 
 def _undo_functions(obj: object, state: dict[str, Any]) -> dict[str, Any]:

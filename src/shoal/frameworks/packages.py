@@ -6,9 +6,6 @@ from importlib.util import find_spec
 
 LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
-lightning_package: str | None = None
-"""Under ``--adapt``, the one of ``LIGHTNING_PACKAGES`` that the script's first ``Trainer`` is from."""
-
 
 def require_extra(extra: str, *packages: str) -> None:
     for package in packages:

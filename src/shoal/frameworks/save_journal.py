@@ -36,7 +36,7 @@ _KEPT_PREFIX = "_shoal-kept-"
 _OTHER_VERSIONS = "_shoal-other-versions"
 _LISTENER = Patch(
     "The same audit hook and save functions as in a repeated set-up",
-    active="On an adapter's primary, from the framework's first save until training ends",
+    active="From a trainer's or an `Accelerator`'s first save until training ends",
     purpose="They keep what a save overwrites or removes, in case the run goes back.",
 )
 

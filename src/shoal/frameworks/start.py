@@ -1,4 +1,4 @@
-"""A worker's place in the run before it has joined. Every adapter imports this module."""
+"""A worker's place in the run before it has joined."""
 
 from __future__ import annotations
 

@@ -14,9 +14,9 @@ def build(seed=0):
     return nn.Sequential(nn.Linear(128, 128).requires_grad_(False), nn.Linear(128, 128))
 
 
-def declare(model):
+def watch(model):
     base = BaseWeights(model)
-    base.declare()
+    base.watch()
     return base
 
 
@@ -24,37 +24,37 @@ def omit(model, base):
     return base.omit({"model": model.state_dict(), "frozen": ["0.weight"]})
 
 
-def save(model, base):
-    with base.storing():
+def send(model, base):
+    with base.sending_to([base.identity]):
         return omit(model, base)
 
 
 def test_only_large_frozen_weights_are_omitted_and_the_reader_supplies_them():
     model, reader = build(), build()
     nn.init.zeros_(reader[1].weight)
-    tree = save(model, declare(model))
+    tree = send(model, watch(model))
     assert (list(tree["model"]), tree["frozen"]) == (["0.bias", "1.weight", "1.bias"], [])
     reader.load_state_dict(fill_base_weights(tree, reader)["model"])
     torch.testing.assert_close(reader.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
-def test_a_weight_that_training_has_changed_is_stored():
+def test_a_weight_that_training_has_changed_is_sent():
     model = build()
-    base = declare(model)
+    base = watch(model)
     model[0].weight.data[5, 5] += 1
-    assert "0.weight" in save(model, base)["model"]
+    assert "0.weight" in send(model, base)["model"]
 
 
 @pytest.mark.parametrize("other", [lambda: build(seed=1), lambda: build().double()])
 def test_other_weights_are_refused(other):
     model = build()
     with pytest.raises(UsageError, match=r"differ .* such as 0\.weight"):
-        fill_base_weights(save(model, declare(model)), other())
+        fill_base_weights(send(model, watch(model)), other())
 
 
 def test_weights_are_found_by_their_name_also_inside_a_wrapper():
     model, reader = (nn.Sequential(build(), build(seed=1)) for _ in range(2))
-    tree = save(model, declare(model))
+    tree = send(model, watch(model))
     reader[0] = nn.ModuleDict({"_orig_mod": reader[0]})  # as torch.compile names it
     assert fill_base_weights(tree, reader)["model"]["0.0.weight"] is reader[0]._orig_mod[0].weight
     with pytest.raises(UsageError, match=r"frozen weights differ .* \(2 of 2,"):
@@ -62,37 +62,26 @@ def test_weights_are_found_by_their_name_also_inside_a_wrapper():
 
 
 @pytest.mark.parametrize(("seed", "is_omitted"), [(0, True), (1, False)])
-def test_a_receiver_with_other_weights_gets_them_and_so_do_later_checkpoints(seed, is_omitted):
+def test_a_receiver_with_other_weights_gets_them(seed, is_omitted):
     model = build()
-    base = declare(model)
+    base = watch(model)
     assert "0.weight" in omit(model, base)["model"]
-    with base.sending_to([base.identity, declare(build(seed)).identity]):
+    with base.sending_to([base.identity, watch(build(seed)).identity]):
         sent = omit(model, base)
-    for tree in sent, save(model, base):
-        assert ("0.weight" not in tree["model"]) == is_omitted
+    assert ("0.weight" not in sent["model"]) == is_omitted
 
 
 def test_the_stored_digest_does_not_change():
     model = build()
     model[0].weight.data = torch.arange(128.0 * 128).view(128, 128)
     digest = "4cc9cd0d9e53cc8c675daa1c11dd86812986246ddde33fe4b99ef6d31d3361a6"
-    assert save(model, declare(model))["base_weights"] == {"0.weight": digest}
-
-
-def test_an_undeclared_base_is_stored_but_not_sent_to_a_joiner_that_has_it():
-    model = build()
-    base, joiner = BaseWeights(model), BaseWeights(build())
-    base.watch()
-    joiner.watch()
-    assert "0.weight" in save(model, base)["model"]
-    with base.sending_to([joiner.identity]):
-        assert "0.weight" not in omit(model, base)["model"]
+    assert send(model, watch(model))["base_weights"] == {"0.weight": digest}
 
 
 def test_members_get_frozen_weights_that_are_no_base():
     """A moving average is as large as the trained weights, and may begin to change at any step."""
     model = build()
-    base = declare(model)
+    base = watch(model)
     with base.sending_to_members(1, has_run_body=True):
         assert "0.weight" in omit(model, base)["model"]
 
@@ -114,7 +103,7 @@ def write_in_place(weight):
 )
 def test_a_check_in_every_step_finds_a_write(write, found_at):
     model = build()[:1]
-    base = declare(model)
+    base = watch(model)
     constant = []
     for step in range(1, 20):
         if step == 10:
@@ -127,26 +116,10 @@ def test_a_check_in_every_step_finds_a_write(write, found_at):
 
 def test_a_check_after_a_pause_reads_all_values():
     model = build()[:1]
-    base = declare(model)
+    base = watch(model)
     assert base.list_constant(model.state_dict(), 5) == ["0.weight"]
     model[0].weight.data[5, 5] += 1
     assert base.list_constant(model.state_dict(), 7) == []
-
-
-def test_a_buffer_that_may_be_random_is_stored_until_another_worker_has_loaded_the_same():
-    def declare_buffers():
-        model = nn.Module()
-        model.register_buffer("codes", torch.ones(256, 256, dtype=torch.uint8))
-        model.register_buffer("features", torch.ones(128, 128))
-        base = BaseWeights(model, lambda: {b: FrozenWatch(b) for b in model.buffers()})
-        base.declare()
-        return model, base
-
-    first, second = declare_buffers(), declare_buffers()
-    assert list(save(*first)["model"]) == ["codes", "features"]
-    with first[1].sending_to([second[1].identity]):
-        second[1].note_omitted(omit(*first))
-    assert save(*first)["model"] == save(*second)["model"] == {}
 
 
 def test_a_parameter_that_is_or_was_trainable_is_no_base():
@@ -154,7 +127,16 @@ def test_a_parameter_that_is_or_was_trainable_is_no_base():
     model = build()
     base = BaseWeights(model)
     model.requires_grad_(False)
-    base.declare()
-    assert list(save(model, base)["base_weights"]) == ["0.weight"]
+    base.watch()
+    assert list(send(model, base)["base_weights"]) == ["0.weight"]
     model[0].requires_grad_()
-    assert "base_weights" not in save(model, base)
+    assert "base_weights" not in send(model, base)
+
+
+def test_frozen_buffers_are_not_sent_to_a_worker_that_has_them():
+    model = nn.Module()
+    model.register_buffer("codes", torch.ones(256, 256, dtype=torch.uint8))
+    base = BaseWeights(model, lambda: {b: FrozenWatch(b) for b in model.buffers()})
+    base.watch()
+    assert list(omit(model, base)["model"]) == ["codes"]
+    assert send(model, base)["model"] == {}

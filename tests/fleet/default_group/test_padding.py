@@ -9,9 +9,9 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
-from shoal.fleet import default_group
 from shoal.launcher.outputs.summary import build_summary
 from shoal.testing.threads import ThreadScript, run_workers
+from tests.fleet.default_group.positions import assuming_position
 from tests.fleet.default_group.test_samplers import X, make_model, survivors
 from tests.fleet.scaling_oracle import impose
 from tests.printed import list_warnings
@@ -157,7 +157,7 @@ def test_a_worker_that_leaves_in_an_epochs_last_step_validates_first(start_group
         model = torch.nn.Linear(3, 1).double()
         model.load_state_dict(START)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with default_group.assuming_position(world.number, 2):
+        with assuming_position(world.number, 2):
             sampler = DistributedSampler(range(20))
         with shoal.init(model, optimizer, world=world, batch_policy="split:12") as fleet:
             for epoch in fleet.epochs(2):

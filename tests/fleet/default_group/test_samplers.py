@@ -11,9 +11,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
 from shoal.data.epoch_readers import DatasetReader
-from shoal.fleet import default_group
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.default_group.positions import assuming_position
 from tests.printed import list_warnings
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
@@ -222,7 +222,7 @@ class Fixed(DistributedSampler):
 def validate(world, kind, use=None, **options):
     """Train on two starting workers, and return what the last validation saw."""
     model, optimizer = make_model()
-    with default_group.assuming_position(min(world.number, 1), 2):
+    with assuming_position(min(world.number, 1), 2):
         loader = DataLoader(X, 4, sampler=DistributedSampler(X))
         sampler = kind(HELD_OUT, shuffle=False, **options)
     with shoal.init(model, optimizer, world=world) as fleet:
@@ -256,7 +256,7 @@ def list_shares(resize, *args, **options):
 def test_a_validation_has_the_shares_of_a_run_at_the_present_size(kind, resize, caplog):
     size = {"shrink": 1, "growth": 3, "replacement": 2}[resize]
     shares = list_shares(resize, kind)
-    with default_group.assuming_position(0, 99):
+    with assuming_position(0, 99):
         samplers = [kind(HELD_OUT, num_replicas=size, rank=r, shuffle=False) for r in range(size)]
     assert shares == list(map(list, samplers))
     assert [message for message in list_warnings(caplog) if "cannot be split" in message] == []
@@ -265,7 +265,7 @@ def test_a_validation_has_the_shares_of_a_run_at_the_present_size(kind, resize, 
 def test_a_joiner_splits_only_the_validation_before_its_first_batch():
     def work(world):
         model, optimizer = make_model()
-        with default_group.assuming_position(0, 1):
+        with assuming_position(0, 1):
             loader = DataLoader(X, 4, sampler=DistributedSampler(X))
             held_out = DistributedSampler(HELD_OUT)
         with shoal.init(model, optimizer, world=world) as fleet:
@@ -283,7 +283,7 @@ def test_a_sampler_for_one_rank_stays_whole():
     def use(fleet, _):
         return list(DistributedSampler(HELD_OUT, 1, 0, shuffle=False))
 
-    with default_group.assuming_position(0, 2):  # The set-up's size counts, too.
+    with assuming_position(0, 2):  # The set-up's size counts, too.
         dist.destroy_process_group()
         shoal.init_process_group()
     assert list_shares("growth", DistributedSampler, use) == [[*HELD_OUT]] * 3
@@ -294,7 +294,7 @@ def test_a_sampler_may_be_created_later_from_the_set_ups_values():
     def use(fleet, _):
         return list(DistributedSampler(HELD_OUT, 2, 1, shuffle=False))
 
-    with default_group.assuming_position(1, 2):
+    with assuming_position(1, 2):
         dist.destroy_process_group()
         shoal.init_process_group()
     assert list_shares("shrink", DistributedSampler, use) == [[*HELD_OUT]]
@@ -319,7 +319,7 @@ def test_fleet_evaluate_reads_each_sample_once():
 def test_a_registered_loader_ends_its_pass_and_begins_the_next_for_the_present_workers():
     def work(world):
         model, optimizer = make_model()
-        with default_group.assuming_position(world.number, 2):
+        with assuming_position(world.number, 2):
             second = DataLoader(HELD_OUT, 2, sampler=DistributedSampler(HELD_OUT, shuffle=False))
         with shoal.init(model, optimizer, world=world) as fleet:
             fleet.register("second", second)

@@ -60,7 +60,7 @@ class RunOverrides:
         keeps_warnings: in a trial, warn about a changing batch and a schedule's length as the real run does.
         end_step: end the run after that step, as ``fleet.stop()`` does. Schedules keep their length.
         goal, predicted_steps: what advice expects of the run. The launcher reports whether it held.
-        adapt: the framework whose trainers get shoal's adapter, although the script does not ask for it.
+        adapt: the framework whose trainers are restarted at a change, although the script does not ask for it.
         sync: ``RULE[:KEY=VALUE,...]``, in place of the script's sync rule and trigger; see :func:`parse_sync`.
         world_size: the ranks of the torchrun job that the run equals. Every set-up sees this size.
     """

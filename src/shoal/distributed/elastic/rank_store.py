@@ -26,7 +26,7 @@ from time import monotonic, sleep
 from shoal.distributed.control.connection import Connection
 from shoal.distributed.control.http import HttpError, HttpRequest, Route, split_address
 from shoal.distributed.elastic.peers import PeerInfo, ask_all
-from shoal.distributed.rank_store import JOURNAL, RankRecord, RankStore, Stamp, take_records
+from shoal.distributed.rank_store import RankRecord, RankStore, Stamp, take_records
 
 _log = logging.getLogger(__name__)
 
@@ -67,7 +67,6 @@ class PeerRankStore(RankStore):
         # The incoming streams, with the start of each one's next record.
         self._incoming: dict[socket.socket, bytearray] = {}
         self._is_closed = False
-        self._own_journal: list[RankRecord] = []
         self.routes: dict[str, Route] = {
             "POST /ranks/stream": self._receive_stream,
             "POST /ranks/keep": self._keep,
@@ -95,18 +94,12 @@ class PeerRankStore(RankStore):
 
     def publish(self, record: RankRecord) -> None:
         super().publish(record)
-        if record.stamp.place == JOURNAL:
-            if not record.stamp.step:
-                self._own_journal = []
-            self._own_journal.append(record)
         if self._keeper is None or monotonic() < self._connect_at:
             return
         try:
             if self._stream is None:
                 self._stream = Connection(self._keeper.state, self._token, _IDLE_SECONDS)
                 self._stream.request("POST", "/ranks/stream")
-                for entry in self._own_journal:  # The keeper ignores those that it has.
-                    self._stream.send(entry.encode())
             self._stream.send(record.encode())
         except OSError as error:
             # A keeper that is gone also fails the next exchange, and the next membership has another.
@@ -120,8 +113,7 @@ class PeerRankStore(RankStore):
         self._stream = None
 
     def hand_over(self, *, to_all: bool) -> None:
-        records = (each for each in self.list_records() if each.stamp.place != JOURNAL)
-        own = [*(each for each in records if each.rank == self._rank), *self._own_journal]
+        own = [record for record in self.list_records() if record.rank == self._rank]
         body = [b"".join(record.encode() for record in own)] if own else []
         # The peers start at the next rank, so rank 0 follows the last one.
         rank_zero = [self._peers[-self._rank]] if self._rank else []

@@ -19,7 +19,6 @@ import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from shoal._support.heap import list_instances
-from shoal._support.worker_env import worker_env
 from shoal.data.fingerprint import Fingerprint
 from shoal.distributed.base import Membership, World
 from shoal.distributed.gather import all_gather_bytes
@@ -36,16 +35,10 @@ _NO_VALUES = (
     "have no tensors, numbers or text that shoal can find"
 )
 _TORCH_DATASETS = (ConcatDataset, Subset, TensorDataset)
-
-
-def _advise_on_worker_data() -> str:
-    """Return the end of a message, which starts with a space. Under ``--adapt`` there is no such call."""
-    if worker_env.is_adapted:
-        return ""
-    return (
-        ' If each worker loads its own shard, pass worker_data="shard" to fleet.batches(). If the values '
-        'differ on purpose, pass worker_data="unchecked".'
-    )
+_WORKER_DATA_ADVICE = (
+    'If each worker loads its own shard, pass worker_data="shard" to fleet.batches(). If the values '
+    'differ on purpose, pass worker_data="unchecked".'
+)
 
 
 def compare_workers(fingerprints: Mapping[str, str]) -> None:
@@ -56,7 +49,7 @@ def compare_workers(fingerprints: Mapping[str, str]) -> None:
         if difference := own.find_difference(first):
             advice = (
                 "Every worker must pass the same data set, which shoal splits between them. Seed "
-                f"random splits equally, and sort lists of files.{_advise_on_worker_data()}"
+                f"random splits equally, and sort lists of files. {_WORKER_DATA_ADVICE}"
             )
             if own.unit != "samples":
                 advice = "As under DDP, all shards must have the same number of batches."
@@ -198,6 +191,6 @@ class DataCheck:
         raise UsageError(
             f"The data set differs from the run's: {difference} at {event}. Samples would be skipped or "
             "repeated. Pass the same data in the same order, or use a new run directory. Derive any "
-            f"change between epochs from the epoch's number, since earlier epochs do not run again."
-            + _advise_on_worker_data()
+            f"change between epochs from the epoch's number, since earlier epochs do not run again. "
+            + _WORKER_DATA_ADVICE
         )

@@ -83,13 +83,11 @@ class BatchGrowth:
         steps: replaces the loop's step limit, for a trial that runs on to its next evaluation.
 
     Attributes:
-        epochs: replaces the loop's epochs, for a trainer that ends inside its last one.
-        local_batch: replaces the source's, for a trainer whose loader was given a smaller batch size.
+        local_batch: replaces the source's, if a prepared loader was given a smaller batch size.
     """
 
     def __init__(self, policy: Growing, session: _Session, steps: int | None = None) -> None:
         self.policy = policy
-        self.epochs: Fraction | None = None
         self.local_batch: int | None = None
         self._session = session
         self._steps = steps
@@ -130,7 +128,7 @@ class BatchGrowth:
         if session.length.max_samples:
             counts.append(self.policy.count_steps(session.length.max_samples))
         if session.length.max_epochs and source.epoch_samples:
-            epochs = self.epochs or Fraction(session.length.max_epochs)
+            epochs = Fraction(session.length.max_epochs)
             unlimited = copy.copy(self)
             unlimited._ends_by_data = True
             counts.append(unlimited._count_steps(source, RunPosition(0, 0, 0, 0), epochs))
@@ -141,7 +139,7 @@ class BatchGrowth:
         if not self.max_steps and self._measure_data(source, self.position) is None:
             raise UsageError(
                 "A growing batch needs the length of the run. Use fleet.epochs(N) with data that has a "
-                "length or with limit_steps=, or give the loop or the trainer max_steps=N."
+                "length or with limit_steps=, or give the loop max_steps=N."
             )
         first, size = self.policy.batches[0], source.batching.micro_batch
         if is_prebatched and first % size:
@@ -166,7 +164,7 @@ class BatchGrowth:
         shares = []
         if session.length.max_samples:
             shares.append(Fraction(position.cursor, session.length.max_samples))
-        total = self.epochs or session.length.max_epochs
+        total = session.length.max_epochs
         if total and (length := source.epoch_samples):
             epochs = position.epoch + Fraction(min(position.offset, length), length)
             shares.append(epochs / total)
@@ -190,11 +188,6 @@ class BatchGrowth:
     def count_wanted_workers(self, source: _Source) -> int:
         """Count the workers that give each at most one local batch of the open step."""
         return -(-self.step_batch // (self.local_batch or source.batching.local_batch))
-
-    def predict_steps(self, source: _Source) -> int:
-        """Return the run's step count at the end of :attr:`epochs`."""
-        assert self.epochs is not None
-        return self._count_steps(source, self._local_position, self.epochs)
 
     def _count_steps(self, source: _Source, start: RunPosition, epochs: Fraction) -> int:
         length = source.epoch_samples

@@ -278,7 +278,7 @@ class BatchSource:
         return max(0, (self.limit_steps or MAX_SAMPLES) - done)
 
     def require_whole_steps(self, *, follows_ddp: bool) -> None:
-        """Make ``drop_last`` drop a last step that accumulates too few batches. Trainers keep that step.
+        """Make ``drop_last`` drop a last step that accumulates too few batches. Accelerate keeps that step.
 
         Args:
             follows_ddp: whether each local batch of a constant or capped global batch stands for a rank.

@@ -4,11 +4,10 @@ The state's ``base_weights`` entry maps each omitted tensor's name to a hash of 
 loads the state keeps its own model's values for these tensors.
 
 - A *joiner's* script has loaded them. It reports their digests first, and gets the weights if those differ.
-- A *resume* has them if an adapter has declared that every start loads them. A digest that differs is then
-  an error.
 - A *member* has had its peers' weights since it joined, and so has this worker in an undo. For them, frozen
   weights are left out only if they are large enough to be a base.
 
+A checkpoint holds all weights. Only those of a trainer in 0.8 have this entry.
 A tensor that has once been found changed or trainable is an ordinary part of every state from then on.
 """
 
@@ -63,10 +62,6 @@ class BaseWeights:
         self._trained_at_init = {p for p in model.parameters() if p.requires_grad}
         self._parameters: dict[str, Tensor] = {}
         self._is_watching = False
-        self._is_reloaded = False
-        # A buffer may be drawn at each start, as random features are. Checkpoints hold it until another
-        # process has loaded the same.
-        self._unconfirmed: set[str] = set()
         # Chooses what the snapshot that is being taken leaves out.
         self._select: Callable[[Weights], list[str]] | None = None
         # The last step of `list_unchanged_in_step`, and some bytes of each tensor at its last review.
@@ -92,22 +87,10 @@ class BaseWeights:
                 if tensor not in watches:  # Tied weights have several names.
                     watches[tensor] = FrozenWatch(tensor)
                 self._watches[name] = watches[tensor]
-                if tensor in buffers:
-                    self._unconfirmed.add(name)
-                elif isinstance(tensor, nn.Parameter):
+                if isinstance(tensor, nn.Parameter) and tensor not in buffers:
                     self._parameters[name] = tensor
         digests = sorted((name, watch.digest) for name, watch in self._watches.items())
         self.identity = hashlib.sha256(repr(digests).encode()).hexdigest()
-
-    def declare(self) -> None:
-        """Rely on the script to load its frozen weights at every start, so that checkpoints need none."""
-        self._is_reloaded = True
-        self.watch()
-
-    def list_unstored(self) -> set[Tensor]:
-        """Return the tensors of which checkpoints hold only a digest."""
-        state = self._model.state_dict(keep_vars=True) if self._is_reloaded else {}
-        return {state[name] for name in self._watches.keys() - self._unconfirmed if name in state}
 
     def list_unchanged(self, weights: Weights, *, is_thorough: bool = True) -> list[str]:
         """Name those of the model's ``weights`` that have not changed, and forget the others."""
@@ -157,15 +140,9 @@ class BaseWeights:
         return b"".join(read_bytes(torch.cat(each)) for each in parts.values())
 
     def sending_to(self, identities: Iterable[str]) -> AbstractContextManager[None]:
-        """Enclose a snapshot for the workers that have these identities.
-
-        One that differs shows that the script does not always load the same weights, as when it draws them
-        from a seed per rank. Checkpoints then hold them from now on.
-        """
+        """Enclose a snapshot for the workers that have these identities."""
         if all(identity == self.identity for identity in identities):
-            self._unconfirmed.clear()
             return self._omitting(self.list_unchanged)
-        self._is_reloaded = False
         return self._omitting(None)
 
     def sending_to_members(self, step: int, *, has_run_body: bool) -> AbstractContextManager[None]:
@@ -182,17 +159,6 @@ class BaseWeights:
             return self.list_constant(weights, step)
 
         return self._omitting(select)
-
-    def storing(self) -> AbstractContextManager[None]:
-        """Enclose a snapshot for a checkpoint."""
-        return self._omitting(self._list_reloaded if self._is_reloaded else None)
-
-    def _list_reloaded(self, weights: Weights) -> list[str]:
-        return [name for name in self.list_unchanged(weights) if name not in self._unconfirmed]
-
-    def note_omitted(self, tree: Mapping[str, Any]) -> None:
-        """Record that this worker has loaded the same weights as the writer of a state has left out."""
-        self._unconfirmed.difference_update(tree.get(_KEY, ()))
 
     @contextmanager
     def _omitting(self, select: Callable[[Weights], list[str]] | None) -> Iterator[None]:

@@ -12,7 +12,6 @@ import logging
 import math
 from collections.abc import Sequence
 
-from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.attempt import CommittedStep
 from shoal.scaling import Unscaled
@@ -62,12 +61,9 @@ class RateFromSizeCheck:
             _log.warning(
                 "The script's loop sets the learning rate itself, from %g for %d worker(s). The run "
                 "needs the %g that it started with, since its batch or its scaling rule already "
-                "accounts for the workers.%s",
+                "accounts for the workers. %s",
                 own_rate,
                 self._workers,
                 rates.base[0],
-                advise(
-                    f"At {', '.join(self._lines)}, compute the rate for {first} worker(s), and resume.",
-                    f"Resume with --workers {first}:{first}.",
-                ),
+                f"At {', '.join(self._lines)}, compute the rate for {first} worker(s), and resume.",
             )

@@ -9,17 +9,14 @@ from shoal.fleet.step.plan import Batching
 
 def check_world_size(batching: Batching) -> None:
     """Raise ``UsageError`` if a run that begins with this batch would not equal that torchrun job."""
-    overrides = RunOverrides.from_environment()
-    if (ranks := overrides.world_size) is None:
+    if (ranks := RunOverrides.from_environment().world_size) is None:
         return
     policy, pass_samples = batching.policy.name, ranks * batching.micro_batch
     if policy not in ("constant", "split"):
-        remedy = f"Hold it with --batch-policy split:{ranks * batching.local_batch}"
-        if overrides.adapt:
-            remedy = "Omit the option that sets the policy, such as --scaling"
         raise UsageError(
             f"--world-size {ranks} needs a global batch that stays the same, but this run's policy is "
-            f"{policy}. {remedy}, or omit --world-size."
+            f"{policy}. Hold it with --batch-policy split:{ranks * batching.local_batch}, or omit "
+            "--world-size."
         )
     if (samples := batching.global_batch(ranks)) % pass_samples:
         raise UsageError(

@@ -1,9 +1,7 @@
 """A default process group for ``torch.distributed`` that follows the fleet's membership."""
 
 from shoal.fleet.default_group.registration import (
-    assuming_position,
     attach,
-    broadcast_weights,
     detach,
     init_process_group,
     install,
@@ -14,9 +12,7 @@ from shoal.fleet.default_group.registration import (
 )
 
 __all__ = [
-    "assuming_position",
     "attach",
-    "broadcast_weights",
     "detach",
     "init_process_group",
     "install",

@@ -22,9 +22,7 @@ from shoal.errors import UsageError
 from shoal.fleet.default_group.stored_values import StoredValueCheck
 from shoal.fleet.evaluation.evaluator import gather_in_step, run_rounds
 from shoal.fleet.loop import TrainingLoop
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
-from shoal.fleet.session.partial_results import report_between_steps
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.step.collectives import StepCollectives, mismatch_error
 from shoal.fleet.training_step import StepState, TrainingStep
@@ -112,14 +110,6 @@ class SetupPeers:
             warn_about_missing(call, len(found), size)
         return [found[0] if part is None else next(payloads) for part in parts]
 
-    def gather_present(self, call: str, payload: bytes) -> list[bytes | None]:
-        """Like :meth:`gather`, but with None and no warning for a rank that has not made this call."""
-        if self._gather is None:
-            return [payload] * self._position[1]
-        label = _label(call, b"")
-        parts = self._gather(label + payload)
-        return [part[len(label) :] if part and part.startswith(label) else None for part in parts]
-
     def sum(self, call: str, tensor: Tensor) -> None:
         return None
 
@@ -136,11 +126,9 @@ def average(peers: Peers, tensor: Tensor) -> Tensor:
     return (total[:-1] / total[-1]).view(tensor.shape).to(tensor)
 
 
-def warn_about_missing(
-    call: str, present: int, expected: int, log: Callable[..., None] = _log.warning
-) -> None:
+def warn_about_missing(call: str, present: int, expected: int) -> None:
     if not call.startswith("barrier"):
-        log(
+        _log.warning(
             "Only %d of %d workers took part in %s at %s, because the others have just joined, left "
             "or failed. The result lacks their values.",
             present,
@@ -157,7 +145,7 @@ class FleetPeers:
         self._loop = loop
         self._strategy = loop.strategy
         self.session = loop.session
-        # An adapter sets this for code that runs on one worker, or on all with the same data.
+        # The Accelerate port sets this for code that runs on one worker, or on all with the same data.
         self.is_local: Callable[[], bool] = lambda: False
         self.on_collective: Callable[[str], None] = lambda call: None
         self.on_size_read: Callable[[], None] = lambda: None
@@ -185,12 +173,8 @@ class FleetPeers:
             )
         elif worker_env.has_groups:
             _log.warning(
-                "With --groups, torch.distributed covers this worker's group, and every group has "
-                "a rank 0.%s",
-                advise(
-                    "Write files under `if fleet.is_primary:`.",
-                    "Several workers may write the same files. If they do, omit --groups.",
-                ),
+                "With --groups, torch.distributed covers this worker's group, and every group has a "
+                "rank 0. Write files under `if fleet.is_primary:`.",
             )
 
     def position(self) -> tuple[int, int]:
@@ -246,7 +230,7 @@ class FleetPeers:
         """A worker may have gone in an earlier call of a validation, such as a barrier."""
         present, expected = self.position()[1], self.session.steps.sampler_workers
         if present < expected and not (self.is_in_step or self.session.member.has_left):
-            warn_about_missing(call, present, expected, log=report_between_steps)
+            warn_about_missing(call, present, expected)
 
     @contextmanager
     def requiring_all(self) -> Generator[None]:
@@ -327,7 +311,7 @@ class FleetPeers:
         self._check_required(is_complete=len(parts) >= expected)
         follows_step = self.session.steps.in_step and call.startswith(_COMBINING)
         if len(parts) < expected and not follows_step:
-            warn_about_missing(call, len(parts), expected, log=report_between_steps)
+            warn_about_missing(call, len(parts), expected)
         else:
             self._warn_if_partial(call, len(parts))
         # Keep sum / get_world_size() a mean.

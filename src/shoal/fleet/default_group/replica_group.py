@@ -20,7 +20,6 @@ from shoal._support.torch_internals import premul_factor_of
 from shoal.errors import ShoalError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup, complete, name_operator
 from shoal.fleet.default_group.peers import FleetPeers, Peers
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.model import ShardedModel
 
@@ -103,9 +102,9 @@ class ReplicaPeers:
 def _warn_about_missing_replica(place: str) -> None:
     _log.warning(
         "This worker has just joined, and its replica is past the code at %s. The weights that it "
-        "gathers there are NaN, and the files that it writes are taken back.%s",
+        "gathers there are NaN, and the files that it writes are taken back. Evaluate and save the "
+        "model after a step or an epoch, not before one.",
         place,
-        advise("Evaluate and save the model after a step or an epoch, not before one.", ""),
     )
 
 

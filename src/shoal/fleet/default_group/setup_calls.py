@@ -26,7 +26,6 @@ from shoal._support.worker_env import worker_env
 from shoal.distributed.control.setup_client import SetupClient
 from shoal.distributed.control.setup_payloads import gather_by_reference
 from shoal.errors import UsageError
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
 
 _BARRIER = "barrier()"
@@ -218,15 +217,11 @@ def _check_skipping_workers(record: Record) -> None:
     calls = record.calls.values()
     for call in calls:
         if call.has_skipped and not any(c is not call and call.has_place_of(c) for c in calls):
-            advice = advise(
-                "Make that call on the first workers too, and turn off any automatic resume of the "
-                "script's own.",
-                "To add workers, stop the run and resume it.",
-            )
             raise UsageError(
                 f"The workers' collectives differ: {call.worker} called {call.label} where the workers "
                 "that the run started with did not, so there is no result for it. This worker is at "
-                f"{find_script_line()}.{advice}"
+                f"{find_script_line()}. Make that call on the first workers too, and turn off any "
+                "automatic resume of the script's own."
             )
 
 

@@ -14,7 +14,6 @@ import torch
 from shoal._support.patches import Patch, Undo
 from shoal._support.warning_log import caveats
 from shoal.fleet.default_group.peers import FleetPeers, Peers
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import describe_frame, find_caller, list_frames
 from shoal.fleet.training_step import StepState
 
@@ -28,7 +27,7 @@ TO_LOCAL = Patch(
 
 
 class WholeReads:
-    """Where the script has asked for the shard of a weight that an adapter has made whole again."""
+    """Where the script has asked for the shard of a weight that the Accelerate port has made whole again."""
 
     def __init__(self) -> None:
         self._place = ""
@@ -99,14 +98,10 @@ class SumWarnings:
         if _precedes_weighted_pass(peers):
             _log.warning(
                 "The workers have unequal shares of this step, so shoal weights their losses by "
-                "samples. If the sum at %s normalizes the loss, as a count of tokens does, this "
-                "step's gradient is inexact.%s",
+                "samples. If the sum at %s normalizes the loss, as a count of tokens does, this step's "
+                "gradient is inexact. Pass drop_last=True, or use fleet.backward(loss, weight=tokens, "
+                'reduction="sum").',
                 find_caller(),
-                advise(
-                    "Pass drop_last=True, or use fleet.backward(loss, weight=tokens, "
-                    'reduction="sum").',
-                    "To avoid that, turn on the tool's option that drops the last batch.",
-                ),
             )
 
 

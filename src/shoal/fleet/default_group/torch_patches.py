@@ -23,7 +23,6 @@ from shoal._support.patches import Patch, Undo
 from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import ignored_by_ddp
 from shoal._support.trees import checksum
-from shoal._support.worker_env import worker_env
 from shoal.data.fingerprint import Fingerprint
 from shoal.data.sampler_shares import Position, follow_workers
 from shoal.distributed.control.overrides import RunOverrides
@@ -212,7 +211,7 @@ def patch_torch(group: ElasticDefaultGroup) -> list[Undo]:
     """Install the replacements, and return the functions that remove them."""
     private_names.PROCESS_GROUP.check()
     functions = _Functions(group)
-    ranks = None if worker_env.is_adapted else RunOverrides.from_environment().world_size
+    ranks = RunOverrides.from_environment().world_size
     return [
         FUNCTIONS.set(module, name, getattr(functions, name))
         for module in (dist, dist.distributed_c10d)

@@ -28,7 +28,6 @@ from shoal._support.trees import map_children
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import FleetPeers, Peers, average
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.compression import hook_dtypes
@@ -249,13 +248,10 @@ class _Averager:
 
     def _refuse_sync_rule(self, session: WorkerSession) -> None:
         if session.rounds is not None:
-            advice = advise(
-                "Pass both in one nn.ModuleList, or freeze it with requires_grad_(False).",
-                "Use all-reduce without --groups.",
-            )
             raise UsageError(
                 f"The script trains the DistributedDataParallel module that it calls at {self._place}, "
-                f"but a sync rule and --groups combine only the model that shoal.init got.{advice}"
+                f"but a sync rule and --groups combine only the model that shoal.init got. Pass both in "
+                "one nn.ModuleList, or freeze it with requires_grad_(False)."
             )
 
 

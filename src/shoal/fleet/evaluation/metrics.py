@@ -17,7 +17,6 @@ from torch import Tensor
 from shoal._support import private_names
 from shoal._support.patches import Patch
 from shoal.errors import UsageError
-from shoal.fleet.script.advice import advise
 
 _log = logging.getLogger(__name__)
 
@@ -124,10 +123,7 @@ def _to_python(value: Any) -> Any:
 
 
 def warn_about_local_metrics(enabled: bool) -> None:
-    """Warn once when a metric is computed from one worker's share, where DDP would synchronize it.
-
-    An adapter gives a metric the function ``has_all_samples`` where it needs no synchronization.
-    """
+    """Warn once when a metric is computed from one worker's share, where DDP would synchronize it."""
     _SYNC.undo()
     base = getattr(sys.modules.get("torchmetrics"), "Metric", None)
     if base is None or not enabled:
@@ -136,16 +132,12 @@ def warn_about_local_metrics(enabled: bool) -> None:
 
     def sync(metric: Any, *args: Any, **kwargs: Any) -> None:
         original(metric, *args, **kwargs)
-        is_complete = metric._is_synced or vars(metric).get("has_all_samples", bool)()
-        if kwargs.get("should_sync", True) and not is_complete:
+        if kwargs.get("should_sync", True) and not metric._is_synced:
             _SYNC.undo()
             _log.warning(
-                "%s.compute() sees only this worker's samples.%s",
+                "%s.compute() sees only this worker's samples. Pass the metric to fleet.evaluate(..., "
+                "metrics=) or to fleet.all_reduce(), or create it with sync_on_compute=False.",
                 type(metric).__name__,
-                advise(
-                    "Pass the metric to fleet.evaluate(..., metrics=) or to fleet.all_reduce(), or "
-                    "create it with sync_on_compute=False."
-                ),
             )
 
     _SYNC.set(base, "sync", sync)

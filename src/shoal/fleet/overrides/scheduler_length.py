@@ -20,7 +20,6 @@ from shoal.errors import UsageError
 from shoal.fleet.checks.hold_option import name_hold_option
 from shoal.fleet.optim.schedulers import SchedulerClock
 from shoal.fleet.overrides.scheduler_steps import limit_steps, release_steps
-from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.session.length import count_epoch_steps, count_run_steps
 from shoal.fleet.step.attempt import CommittedStep
@@ -386,12 +385,7 @@ class ScheduleLengthCheck:
                 advice += f" Or hold the batch with {hold}."
             if lines := self._list_lines():
                 problem += f". The script read len(loader) at {', '.join(lines)}"
-            advice = advise(
-                advice,
-                "Keep the global batch and the length that the tool has planned for. If it counts the steps "
-                "of one process, divide them by the world size.",
-            )
-            _log.warning("The %s schedule %s.%s", type(scheduler).__name__, problem, advice)
+            _log.warning("The %s schedule %s. %s", type(scheduler).__name__, problem, advice)
 
     def _name_hold_option(self, plan: StepPlan) -> str:
         """Return the option that would have kept the number of steps, if a resize has changed it."""

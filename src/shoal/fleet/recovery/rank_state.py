@@ -17,7 +17,7 @@ In ``fleet.updates``, such state is the position in the data, which must advance
 without a vote, so a worker also publishes before it sends its gradients, under the stamp that the commit would
 have. That record counts only if the run has made that step.
 
-A framework's state and carried variables do not say which of their values belong to a rank. Such a part is
+An Accelerator's state and carried variables do not say which of their values belong to a rank. Such a part is
 shared, and also published here. Records from the same place in the run are compared, and a key in which any
 two ranks have differed belongs to the rank from then on.
 """
@@ -38,13 +38,10 @@ import torch
 from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal._support.trees import read_bytes
-from shoal._support.warning_log import caveats
 from shoal.distributed.base import Membership, World
 from shoal.distributed.custom_world import name_world
 from shoal.distributed.rank_store import (
     BATCHES_END,
-    JOURNAL,
-    Journals,
     RankRecord,
     RankStore,
     Stamp,
@@ -57,7 +54,6 @@ from shoal.distributed.transfer.serialization import (
 )
 from shoal.fleet.recovery.rollback import Rollback
 from shoal.fleet.recovery.worker_state import WorkerState
-from shoal.fleet.script.advice import advise
 from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
 
 _log = logging.getLogger(__name__)
@@ -176,7 +172,6 @@ class RankState:
     Attributes:
         held_rank: the rank whose state the parts hold.
         publishes_before_commits: whether :meth:`publish_before_commit` does anything.
-        keeps_journals: whether an adapter publishes entries, which are then collected with the records.
         is_at_boundary: while the parts are saved, whether that is at a step's end or an epoch's start.
     """
 
@@ -195,8 +190,6 @@ class RankState:
         self._own_parts: list[Part] = []
         self.held_rank: int | None = None
         self.is_at_boundary = False
-        self.keeps_journals = False
-        self._journals = Journals()
         self.publishes_before_commits = False
         # This worker's record for a step that it has not committed.
         self._uncommitted: RankRecord | None = None
@@ -225,7 +218,7 @@ class RankState:
     @property
     def _is_in_use(self) -> bool:
         parts = self._worker_state.parts
-        is_known = RANKS in parts or RANKS in parts.unclaimed or self.keeps_journals
+        is_known = RANKS in parts or RANKS in parts.unclaimed
         return bool(self._own_parts) or is_known or self._store.is_in_use
 
     def _add_part(self, part: Part) -> None:
@@ -313,27 +306,12 @@ class RankState:
 
     def hand_over(self, *, has_survivors: bool) -> None:
         """Give the last record to the peers that need it, before this worker ends its loop or leaves."""
-        if (self._last is not None or self.keeps_journals) and not self._has_handed_over:
+        if self._last is not None and not self._has_handed_over:
             self._has_handed_over = True
             self._store.hand_over(to_all=has_survivors)
         self._store.set_reached(None)
 
     # Journals
-
-    def publish_entry(self, record: RankRecord) -> None:
-        self._journals.add(record)
-        self._store.publish(record)
-        self._has_handed_over = False
-
-    def restore_journals(self, records: Iterable[RankRecord]) -> None:
-        """Take those of a checkpoint. The peers collect them from this worker."""
-        for record in records:
-            self._journals.add(record)
-            self._store.add([record])
-
-    def read_journals(self) -> Journals:
-        """Return this worker's own, and the others as of the last change of members or checkpoint."""
-        return self._journals
 
     # Collecting
 
@@ -414,10 +392,6 @@ class RankState:
             )
             self._warn_about_custom_world()
         records = self._store.collect(stamp if self._is_in_lockstep else None, patience_seconds)
-        for record in records:
-            if record.stamp.place == JOURNAL:
-                self._journals.add(record)
-        records = [record for record in records if record.stamp.place != JOURNAL]
         if (undone := self._undone_at) is not None:  # Other workers may still hold that step's.
             records = [
                 record
@@ -473,11 +447,11 @@ class RankState:
                 self._not_loaded[part.name] = state
                 _log.warning(
                     "This worker had rank %d, and its %r did not load all of rank %d's state. A "
-                    "replacement gets that state only if it comes before the next step.%s",
+                    "replacement gets that state only if it comes before the next step. Create the "
+                    "object on every rank.",
                     earlier_rank,
                     part.name,
                     record.rank,
-                    advise("Create the object on every rank."),
                 )
 
     def _note_interruption(self, earlier_rank: int | None, rank: int) -> None:
@@ -519,9 +493,7 @@ class RankState:
             age = f"is from before the end of epoch {record.completed_epochs}'s loop body"
         else:
             return
-        # A trainer's journals have the newer values of the script's objects.
-        log = caveats.info if self.keeps_journals else _log.warning
-        log(
+        _log.warning(
             "The last copy of rank %d's own state (%s) %s. This worker continues from that copy.",
             record.rank,
             ", ".join(sorted(self._unclaimed)),

@@ -19,8 +19,8 @@ joiner needs the rates from *before* its peers ran the rest of an epoch's body. 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,7 +32,6 @@ from shoal._support.tensors import is_dense, states_equal
 from shoal._support.torch_internals import non_persistent_names, own_buffers, version_of
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.recovery.worker_state import WorkerState
-from shoal.fleet.script.advice import advise
 from shoal.fleet.state.codec import is_marked
 from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
 from shoal.fleet.state.staging import stage, unstage
@@ -306,12 +305,11 @@ class Rollback:
 
     def _warn_about_repeat(self, name: str, reason: str) -> None:
         _log.warning(
-            "Step %d is retried, and the registered %r %s. What the step did to it before the "
-            "update happens twice.%s",
+            "Step %d is retried, and the registered %r %s. What the step did to it before the update "
+            "happens twice. Change it after the update instead.",
             self._progress.step,
             name,
             reason,
-            advise("Change it after the update instead."),
         )
 
     def end_step(self) -> None:
@@ -325,14 +323,6 @@ class Rollback:
     def commit_step(self) -> None:
         """Keep what the script has done in a step."""
         self.end_step()
-        self._rates.drop_hold()
-
-    def keep_changes(self) -> None:
-        """Undo only the buffers if the open step is discarded, because it will not be retried."""
-        self._is_undoable = False
-        self._copies = []
-        self._parameters = {}
-        self._has_held_rates = False
         self._rates.drop_hold()
 
     def abort_step(self) -> None:
@@ -387,23 +377,6 @@ class Rollback:
         self._whole = self._progress.step, {**state, "numbers": numbers}
         if with_rates_of is not None:
             self._rates.hold(with_rates_of)
-
-    @contextmanager
-    def keeping_model(self) -> Iterator[None]:
-        """Undo what the block does to the model and the optimizer's moments, with a copy of its own.
-
-        A non-persistent buffer keeps its change, because a checkpoint has not restored it. Before training,
-        so does the choice of frozen layers, which the start of training compares with the run's first one.
-        """
-        worker_state = self._worker_state
-        with self._long_operation():
-            state = worker_state.save_model_and_moments() | {"nonpersistent": {}}
-            if not worker_state.is_training:
-                state["trainable"] = None
-            state = stage(state, worker_state.staging_directory, is_undo=True)
-        yield
-        with self._long_operation():
-            worker_state.restore_model_and_moments(state)
 
     def has_changed(self, part: Part) -> bool:
         """Whether :meth:`undo_repeat` would take back a change of this part."""

@@ -26,7 +26,6 @@ from shoal.fleet.optim.optimizer import rename_parameters
 from shoal.fleet.optim.scaling import read_settings
 from shoal.fleet.optim.scheduler_roles import has_scheduler_members, is_scheduler
 from shoal.fleet.optim.schedulers import unwrap_scheduler
-from shoal.fleet.script.advice import advise
 from shoal.fleet.state.attributes import ChangedAttributes, rename_attributes
 from shoal.fleet.state.model import ModelState, check_unchanged, rename_model_entries
 from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
@@ -319,8 +318,7 @@ class WorkerState:
         parameters = self.executor.reducer.parameters
         moments = list(getattr(self.executor.optimizer, "state", {}).values())
         trained = list_tensors([moments, [p for p in parameters if p.requires_grad]])
-        base = self.base.list_unstored()
-        return trained, list_tensors([p for p in parameters if not (p.requires_grad or p in base)])
+        return trained, list_tensors([p for p in parameters if not p.requires_grad])
 
     def reserve_staging(self) -> bool:
         """Start to allocate memory for the next checkpoint's snapshot, and return whether it is ready."""
@@ -458,11 +456,10 @@ class WorkerState:
         model = {name: dtensors.local_part(value) for name, value in model.items()}
         if names := [name for name, v in model.items() if hasattr(v, "__tensor_flatten__")]:
             logger.warning(
-                "The model's %s is a %s, which shoal cannot put in a checkpoint or send to a "
-                "joiner.%s",
+                "The model's %s is a %s, which shoal cannot put in a checkpoint or send to a joiner. "
+                "Use plain tensors, or save the model yourself.",
                 names[0],
                 type(model[names[0]]).__name__,
-                advise("Use plain tensors, or save the model yourself.", "Run without --adapt."),
             )
 
     def save_model_and_moments(self) -> dict[str, Any]:
@@ -511,9 +508,9 @@ class WorkerState:
         if self.base.found_late:
             logger.warning(
                 "The frozen weight %s has been written through .data. Before shoal found that, it did "
-                "not undo such writes in code that ran twice.%s",
+                "not undo such writes in code that ran twice. Write to the weight itself, under "
+                "torch.no_grad().",
                 self.base.found_late[0],
-                advise("Write to the weight itself, under torch.no_grad()."),
             )
             self.base.found_late.clear()
 
@@ -597,13 +594,9 @@ class WorkerState:
             # A joiner repeats the set-up of the run's start. A resume may have been given new weights.
             report = logger.warning if self.is_resumed else caveats.info
             report(
-                "Ignored the weights that the script set before training, because the run "
-                "continues from step %d.%s",
+                "Ignored the weights that the script set before training, because the run continues "
+                "from step %d. To change the weights of a run in progress, do so inside the loop.",
                 self.progress.step,
-                advise(
-                    "To change the weights of a run in progress, do so inside the loop.",
-                    "To start from other weights, use a new --run-dir.",
-                ),
             )
 
     def check_batching(self, own: dict[str, Any]) -> None:
@@ -619,7 +612,6 @@ class WorkerState:
         state: Any = fill_base_weights(
             dtensors.unpack(tree), self._model.module, is_member=is_member
         )
-        self.base.note_omitted(tree)
         state = self._match_wrappers(state)
         executor, progress = self.executor, self.progress
         self._check_seed(state)
@@ -754,13 +746,10 @@ class WorkerState:
             ignored=ignored,
         ):
             logger.warning(
-                "This worker initialized %s differently from rank 0, and the script holds a copy "
-                "of it, as in a target network or an EMA. The copy keeps this worker's values.%s",
+                "This worker initialized %s differently from rank 0, and the script holds a copy of "
+                "it, as in a target network or an EMA. The copy keeps this worker's values. Pass it to "
+                "fleet.register() before the loop, or build the model from one seed on all workers.",
                 name,
-                advise(
-                    "Pass it to fleet.register() before the loop, or build the model from one seed "
-                    "on all workers."
-                ),
             )
 
     def _check_seed(self, state: Mapping[str, Any]) -> None:
@@ -829,10 +818,11 @@ class WorkerState:
         if from_peer or (is_written_by_loop and has_resumed_itself):
             caveats.info("Ignored the optimizer's lr %s. %s", own, outcome)
         else:
-            advice = advise(
-                "To change it, pass keep_lr=False to shoal.init.", "To change it, pass --lr-factor."
+            logger.warning(
+                "Ignored the optimizer's lr %s. %s To change it, pass keep_lr=False to shoal.init.",
+                own,
+                outcome,
             )
-            logger.warning("Ignored the optimizer's lr %s. %s%s", own, outcome, advice)
 
 
 def _read_parts(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,7 +18,6 @@ class EpochTracker:
         current: the body's epoch, or None outside ``fleet.epochs``.
         drawing: the epoch that the loop over the batches draws from, until the cursor has left it.
         source: the data of the latest epoch.
-        repeats_body: whether a new worker runs all of an epoch's body again. A trainer finds its own place.
     """
 
     def __init__(self, progress: TrainingProgress) -> None:
@@ -26,7 +25,6 @@ class EpochTracker:
         self.current: int | None = None
         self.drawing = 0
         self.source: BatchSource | None = None
-        self.repeats_body = True
         self._has_batches = False
         self._exhausted = False
 
@@ -100,7 +98,3 @@ class EpochTracker:
         """Select the next epoch's data, without communicating."""
         self.source = source
         source.start_epoch()
-
-    def leave_body_to_trainer(self) -> None:
-        """Keep no copy at the batches' end, because a trainer resumes at the place that its state records."""
-        self.repeats_body = False

@@ -65,10 +65,6 @@ class RunLength:
         self.max_steps = steps
         self.max_samples = samples
 
-    def limit_steps(self, steps: int) -> None:
-        """Change the running loop's step limit. The schedule follows it."""
-        self.max_steps = steps
-
     def end_at_step(self, step: int, global_batch: int) -> None:
         """Report ``step`` as the run's end, and stop if it is reached. The schedule keeps its length."""
         progress = self._executor.progress

@@ -6,24 +6,14 @@ import logging
 from collections.abc import Callable
 
 from shoal._support.warning_log import caveats
-from shoal._support.worker_env import worker_env
 from shoal.distributed.base import Membership
 from shoal.fleet.recovery.worker_state import WorkerState
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.session.steps import StepTracker
 
 _log = logging.getLogger(__name__)
 
 _LACKS_VALUES = "The result lacks their values, and so does any update or decision that uses it."
-
-
-def report_between_steps(message: str, *values: object) -> None:
-    """Report a collective outside a step that has lacked a worker.
-
-    A trainer's loop makes its updates inside steps, so there this affects a row of the tool's log.
-    """
-    (caveats.info if worker_env.is_adapted else _log.warning)(message, *values)
 
 
 class PartialResults:
@@ -65,7 +55,7 @@ class PartialResults:
         if summary == self._summarize_state():
             caveats.info("%s The result lacks their values, so a logged mean is inexact.", problem)
         else:
-            report_between_steps("%s %s", problem, _LACKS_VALUES)
+            _log.warning("%s %s", problem, _LACKS_VALUES)
 
     def note_lost_workers(self, previous: Membership | None, membership: Membership) -> None:
         progress = self._progress
@@ -103,22 +93,21 @@ class PartialResults:
         if not is_committed:
             caveats.info(
                 "%s The step is retried, so a log that the script writes itself gets an extra row with "
-                "that result.%s",
+                "that result. fleet.log() leaves that row out.",
                 problem,
-                advise("fleet.log() leaves that row out.", ""),
             )
         elif 0 < self._calls <= self._earlier_calls and self._summarize_state is not None:
             self._pending = self._pending or (problem, self._summarize_state())
         else:
-            report_between_steps("%s %s", problem, _LACKS_VALUES)
+            _log.warning("%s %s", problem, _LACKS_VALUES)
 
     def note_if_epoch_is_partial(self, call: str) -> None:
         """Tell ``shoal check`` about a sum or gather after an epoch whose totals may be gone."""
         if self._is_epoch_partial and not self._steps.in_step:
             caveats.info(
                 "If %s at %s combines totals of training steps, it lacks some samples in an epoch that "
-                "lost a worker or was resumed.%s",
+                "lost a worker or was resumed. Reduce in each step instead, before the update, and "
+                "register the total.",
                 call,
                 find_script_line(),
-                advise("Reduce in each step instead, before the update, and register the total."),
             )

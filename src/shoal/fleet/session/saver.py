@@ -114,7 +114,7 @@ class StateSaver:
     def _add_rank_states(self, snapshot: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         kept = self._batches_end
         self._rank_state.collect_for_checkpoint(kept and kept.stamp)
-        with self.saving_checkpoint(), self._worker_state.base.storing():
+        with self.saving_checkpoint():
             state = snapshot()
         if kept is not None:
             extra: Any = state["extra"]
@@ -138,7 +138,7 @@ class StateSaver:
         """
         progress = self._progress
         is_body_open = self._epochs.current == progress.completed_epochs < progress.epoch
-        if self._checkpoints is None or not (is_body_open and self._epochs.repeats_body):
+        if self._checkpoints is None or not is_body_open:
             return
         states = self._rollback.copy_parts(lambda part: part.is_shared)
         self._batches_end = BatchesEnd(self._rank_state.publish_batches_end(), states)

@@ -6,7 +6,7 @@ import enum
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 import torch
 
@@ -35,15 +35,6 @@ if TYPE_CHECKING:
 
 Collective = Literal["train", "evaluate", "output", "catch_up", "end", "open"]
 """What a collective is for. ``output`` exchanges an output model, and ``open`` joins any other kind."""
-
-
-@runtime_checkable
-class ChangeHolder(Protocol):
-    """A world that can put off planned changes of its members, as the elastic one can."""
-
-    def hold_changes(self) -> None: ...
-
-    def release_changes(self) -> None: ...
 
 
 class Communication(enum.Enum):
@@ -77,7 +68,6 @@ class WorkerSession:
         length: when the run ends.
         steps: the open step, and the last committed one.
         saver: takes the state for checkpoints.
-        on_leave: called once a leave that was held has taken effect, before the state is handed over.
         pending_error: describes an error that ended a collective on this worker alone.
     """
 
@@ -131,8 +121,6 @@ class WorkerSession:
         self.on_membership_change: Final[Callbacks[[]]] = Callbacks()
         self.on_loop_end: Final[Callbacks[[]]] = Callbacks()
         self.on_exit: Final[Callbacks[[]]] = Callbacks()
-        self.on_leave: Final[Callbacks[[]]] = Callbacks()
-        self._holding_world: ChangeHolder | None = None
         self._has_abandoned_epoch = False
         self._deferred_stop: ResumableStop | None = None
         self._before_quorum = self.progress.commits, self.progress.lineage
@@ -199,23 +187,6 @@ class WorkerSession:
         is_in_extra_body = is_extra_epoch and self.epochs.current is not None
         is_extra_code = is_in_extra_body or self.steps.is_alone_in_failed_step
         return self.member.has_left or is_extra_code or self.owes_boundary
-
-    def complete_bodies(self) -> None:
-        """Keep planned leaves and stops out of a step's loop body, whose collectives then have all workers."""
-        if self.has_equal_replicas and isinstance(self.world, ChangeHolder):
-            self._holding_world = self.world
-
-    def hold_changes(self) -> bool:
-        """Put off planned changes of members until :meth:`release_changes`. Return whether that applies."""
-        if self._holding_world is not None:
-            self._holding_world.hold_changes()
-        return self._holding_world is not None
-
-    def release_changes(self) -> None:
-        if self._holding_world is not None and not self.world.left:
-            self._holding_world.release_changes()
-            if self.world.left:
-                self.on_leave.call()
 
     def begin(self, kind: Collective) -> Membership:
         """Return the membership of the next collective, healing this worker if it lags."""

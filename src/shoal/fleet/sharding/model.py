@@ -27,7 +27,6 @@ from shoal._support.torch_internals import (
 )
 from shoal.distributed.base import Work
 from shoal.errors import ExchangeFailed, PlannedRestart, UsageError
-from shoal.fleet.script.advice import advise
 from shoal.fleet.sharding.usage import ShardedUsage
 
 if TYPE_CHECKING:
@@ -215,16 +214,12 @@ class ShardedModel:
         first_workers, first_factors = self._first_factors
         if workers != first_workers and factors == first_factors:
             _log.warning(
-                "The run went from %d to %d workers, but their summed gradients are still divided "
-                "by %g.%s",
+                "The run went from %d to %d workers, but their summed gradients are still divided by "
+                "%g. Call set_gradient_divide_factor in every step, or fix the size with --workers "
+                "N:N.",
                 first_workers,
                 workers,
                 factors[0],
-                advise(
-                    "Call set_gradient_divide_factor in every step, or fix the size with --workers "
-                    "N:N.",
-                    "Fix the size with --workers N:N.",
-                ),
             )
 
     def _check_other_models(self) -> None:

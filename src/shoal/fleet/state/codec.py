@@ -49,7 +49,6 @@ from shoal._support.tensors import find_trained_device
 from shoal._support.torch_internals import STATE_METADATA, storage_handle_of
 from shoal.distributed.transfer.serialization import DTYPES
 from shoal.errors import UsageError
-from shoal.fleet.script.advice import advise
 from shoal.fleet.state.pickles import (
     PLAIN,
     dump_plain,
@@ -871,12 +870,10 @@ class _Decoder:
         if not callable(own):
             return _MissingFunction(name)
         _log.warning(
-            "The run's state refers to the function %s, but this worker keeps %s in its place.%s",
+            "The run's state refers to the function %s, but this worker keeps %s in its place. If "
+            "training switches functions, define them with def at the top level of a module.",
             name,
             qualify(own),
-            advise(
-                "If training switches functions, define them with def at the top level of a module."
-            ),
         )
         return own
 

@@ -30,7 +30,6 @@ from shoal._support import private_names, torch_internals
 from shoal._support.patches import Patch
 from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
-from shoal.fleet.script.advice import advise
 
 _log = logging.getLogger(__name__)
 
@@ -119,10 +118,9 @@ def _reset_state(optimizer: optim.Optimizer) -> None:
             tensor.detach().zero_()
     else:
         _log.warning(
-            "Saving the run's state calls get_optimizer_state_dict(), which made %s take an extra "
-            "step with zero gradients.%s",
+            "Saving the run's state calls get_optimizer_state_dict(), which made %s take an extra step "
+            "with zero gradients. Give shoal that optimizer itself, in shoal.init or fleet.register.",
             type(optimizer).__name__,
-            advise("Give shoal that optimizer itself, in shoal.init or fleet.register."),
         )
 
 

@@ -29,29 +29,19 @@ class BufferSync:
         self.are_per_rank = False
         self._deterministic = deterministic
         self._steps_with_peers = steps_with_peers
-        self._rank_zero_batches = 0
         # The state of the open attempt.
         self._averages_statistics = False
-        self._rank_zero_updates = 0
         self._micro_batches_done = 0
 
     def give_to_ranks(self) -> None:
         """Synchronize no buffer from now on."""
         self.are_per_rank = True
 
-    def follow_rank_zero(self, micro_batches: int) -> None:
-        """Declare that steps equal those of DDP, whose rank 0 has the first ``micro_batches`` of each.
-
-        DDP keeps only that rank's running statistics, so only those micro-batches update them.
-        """
-        self._rank_zero_batches = micro_batches
-
     def begin(self, plan: StepPlan) -> None:
         # A step that is a single forward pass keeps torch's running statistics bit for bit.
         is_single_pass = plan.membership.workers == len(plan.micro_batches) == 1
         keeps_own_result = is_single_pass and not self._deterministic
         self._averages_statistics = bool(self.statistics.size) and not keeps_own_result
-        self._rank_zero_updates = 0
         self._micro_batches_done = 0
         if self.statistics.size:
             self.statistics.begin()
@@ -63,28 +53,20 @@ class BufferSync:
     def end_micro_batch(self, attempt: StepAttempt, samples: int) -> Tensor | None:
         """Return the micro-batch's part of the step's update of the running statistics, if it has one."""
         update = None
-        if self._averages_statistics and (share := self._take_share(attempt, samples)) is not None:
-            update = self.statistics.end_micro_batch(share)
+        if self._averages_statistics:
+            update = self.statistics.end_micro_batch(self._find_share(attempt, samples))
         has_virtual_ranks = len(attempt.plan.shares) > 1
         if self.others.slots and has_virtual_ranks:
             self._end_virtual_rank(attempt.plan.shares)
         return update
 
-    def _take_share(self, attempt: StepAttempt, samples: int) -> float | None:
-        """Return the weight of a micro-batch's update, or None if the next one continues from it."""
+    def _find_share(self, attempt: StepAttempt, samples: int) -> float:
+        """Return the weight of a micro-batch's update."""
         plan = attempt.plan
         if self.are_per_rank:
             return samples / sum(stop - start for start, stop in plan.micro_batches)
         if self._deterministic:  # The result must not depend on which worker has a micro-batch.
             return samples / attempt.samples
-        if self._rank_zero_batches:
-            counted = 0
-            if attempt.has_rank_zero:
-                counted = min(self._rank_zero_batches, len(plan.micro_batches))
-            self._rank_zero_updates += 1
-            if self._rank_zero_updates < counted:
-                return None
-            return float(self._rank_zero_updates == counted)
         has_one_batch_each = max(plan.all_shares, default=0) == len(plan.micro_batches) == 1
         if plan.has_ddp_batches and has_one_batch_each:
             return float(attempt.has_rank_zero)

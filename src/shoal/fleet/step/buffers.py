@@ -37,7 +37,6 @@ from shoal.fleet.checkpoint.frozen_watch import (
     is_base,
     is_review_step,
 )
-from shoal.fleet.script.advice import advise
 from shoal.fleet.step.method_patches import MethodPatches
 from shoal.fleet.step.reducer import AllReduceCall
 
@@ -389,18 +388,17 @@ class ModelBuffers:
             logger.warning(
                 "Buffer %s was taken for a frozen weight, and has since been written through .data, "
                 "not equally on all workers. For up to %d steps this worker used another value than "
-                "rank 0, whereas DDP copies it before each forward pass.%s",
+                "rank 0, whereas DDP copies it before each forward pass. Write to the buffer itself, "
+                "under torch.no_grad().",
                 self._names[index],
                 REVIEW_EVERY_STEPS,
-                advise("Write to the buffer itself, under torch.no_grad()."),
             )
             return
         logger.warning(
-            "Buffer %s was edited between steps, and not equally on all workers. This "
-            "worker computed one step with another value than rank 0, whereas DDP "
-            "copies it before the forward pass.%s",
+            "Buffer %s was edited between steps, and not equally on all workers. This worker computed "
+            "one step with another value than rank 0, whereas DDP copies it before the forward pass. "
+            "Make the same edit on every worker.",
             self._names[index],
-            advise("Make the same edit on every worker."),
         )
 
     def abort(self) -> None:
@@ -497,12 +495,9 @@ class ModelBuffers:
                     self._reshaped.add(i)
                     logger.warning(
                         "Buffer %s changed its shape or dtype after shoal.init, so it is not "
-                        "synchronized after each step.%s",
+                        "synchronized after each step. Register it with its final shape, or with "
+                        "persistent=False if it is a cache.",
                         self._names[i],
-                        advise(
-                            "Register it with its final shape, or with persistent=False if it is a "
-                            "cache."
-                        ),
                     )
             buffers.append(buffer)
         return buffers

@@ -37,7 +37,6 @@ from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.batches.source import BatchSource
-from shoal.fleet.script.advice import advise
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.attempt import CommittedStep
@@ -372,10 +371,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         representative.close()
         if not self._is_run_over:
             _log.warning(
-                "Group %d has ended early while other groups continue, so it saves its own "
-                "model.%s",
+                "Group %d has ended early while other groups continue, so it saves its own model. Call "
+                "fleet.stop() to end all groups with one model.",
                 self._link.group,
-                advise("Call fleet.stop() to end all groups with one model.", ""),
             )
 
     # Inter-group operations

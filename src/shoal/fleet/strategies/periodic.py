@@ -47,7 +47,6 @@ from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalErro
 from shoal.fleet.batches.source import BatchSource
 from shoal.fleet.checks import consistency
 from shoal.fleet.recovery.rank_state import Place
-from shoal.fleet.script.advice import advise
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.state.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.step.local import LocalStepExecutor
@@ -829,12 +828,9 @@ class PeriodicStrategy(SyncStrategy):
         if which is None and self.rounds.default_output == "center" and not self._has_used_center:
             self._has_used_center = True
             _log.warning(
-                "During training, evaluations and saves use the center, which lags behind the workers.%s",
-                advise(
-                    "The final model is their mean, which fleet.evaluate(which='mean') sends at any "
-                    "time. Under a trainer, give early stopping more patience.",
-                    "The final model is their mean. Give early stopping more patience.",
-                ),
+                "During training, evaluations and saves use the center, which lags behind the workers. "
+                "The final model is their mean, which fleet.evaluate(which='mean') sends at any time. "
+                "Give early stopping more patience.",
             )
         if not exchange:
             is_alone = session.member.has_left or self.membership.workers == 1

@@ -62,7 +62,7 @@ _SAMPLED_ELEMENTS = 2**13
 
 # TorchScript, which is deprecated, caches a module's method as an attribute at its first call.
 _SCRIPT_METHOD = getattr(torch, "ScriptMethod", None)
-# The classes of these modules hold no training state. An adapter carries its framework's.
+# The classes of these modules hold no training state. The port carries Accelerate's.
 _STATELESS_MODULES = (
     *("_io", "io", "tempfile", "pathlib", "os", "socket", "ssl", "subprocess", "selectors", "csv"),
     *("_thread", "threading", "queue", "multiprocessing", "concurrent", "asyncio", "weakref"),
@@ -82,15 +82,6 @@ _FRAMEWORK_ATTRIBUTES = {
         *("_current_fx_name", "_metric_attributes", "_param_requires_grad_state", "_trainer"),
         *("_device", "_dtype", "_hparams", "_hparams_initial"),
     ),
-    "Trainer": (
-        *("state", "control", "callback_handler", "current_flos", "is_in_train", "model_wrapped"),
-        *("_total_loss_scalar", "_globalstep_last_logged", "_tr_loss", "_train_batch_size"),
-        *("current_gradient_accumulation_steps", "_eval_dataloaders", "_signature_columns"),
-        *("gather_function", "_memory_tracker", "_grad_norm", "_initial_num_input_tokens_seen"),
-        *("_last_update", "_planned_steps", "_best_checkpoint_metric"),  # the adapter's
-    ),
-    # TRL's count, which the adapter carries, and its values since the last log line.
-    "_BaseTrainer": ("_total_train_tokens", "_metrics"),
 }
 _NO_SYNC_FLAGS = ("require_backward_grad_sync", "require_forward_param_sync")
 _LOADER_ATTRIBUTES = ("dataset", "sampler", "generator")
@@ -182,10 +173,7 @@ def _make_layout(owner: type) -> Layout:
     container = next((base for base in containers if issubclass(owner, base)), None)
     only = _STATE_ATTRIBUTES.get(name_class(owner)[0].partition(".")[0])
     names = map(name_class, list_bases(owner))
-    # Some of TRL's trainers have state of their own, so they are searched like a script's subclass.
-    framework = (
-        name for module, name in names if is_stateless_module(module) or module.startswith("trl.")
-    )
+    framework = (name for module, name in names if is_stateless_module(module))
     skipped = {each for name in framework for each in _FRAMEWORK_ATTRIBUTES.get(name, ())}
     if issubclass(owner, nn.parallel.DistributedDataParallel):
         skipped.update(_NO_SYNC_FLAGS)

@@ -13,7 +13,6 @@ from types import MethodType
 from typing import Any
 
 from shoal._support.dtensors import is_sharded
-from shoal.fleet.script.advice import advise
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
 from shoal.fleet.variables.search import Change, Record
@@ -273,7 +272,7 @@ def _write_warning(group: Sequence[Finding]) -> str:
     edit = f"{advice} If it is not state, add `fleet.ignore_state({ignored!r})`."
     return (
         f"Training changes {join_names([each.name for each in group])}, which a joining or resumed "
-        f"worker would not get.{advise(edit)}"
+        f"worker would not get. {edit}"
     )
 
 
@@ -283,9 +282,9 @@ def write_caveats(names: Sequence[str]) -> list[str]:
     for name in dict.fromkeys(_INDEX.sub("[...]", name) for name in names):
         holder = name.partition("[")[0].rpartition(".")[0]
         groups.setdefault(holder or name, []).append(f"`{name}`")
-    advice = advise("Register it if it is more than a temporary, a meter or a timer.")
+    advice = "Register it if it is more than a temporary, a meter or a timer."
     return [
-        f"A joining or resumed worker would not get {', '.join(group)}.{advice}"
+        f"A joining or resumed worker would not get {', '.join(group)}. {advice}"
         for group in groups.values()
     ]
 

@@ -1,7 +1,4 @@
-"""Give ``TrainingArguments`` and ``from_pretrained`` the worker's own GPU.
-
-A worker imports this before the adapter.
-"""
+"""Give ``TrainingArguments`` and ``from_pretrained`` the worker's own GPU."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ _DEVICE_MAP = Patch(
 
 
 def use_own_gpu(training_args: Any) -> None:
-    """Patch the module ``transformers.training_args``. The adapter refuses a version that differs."""
+    """Patch the module ``transformers.training_args``. A version that differs stays as it is."""
     kind = training_args.TrainingArguments
     original = vars(kind).get("_setup_devices")
     if not isinstance(original, cached_property) or original.func.__module__ == __name__:

@@ -33,9 +33,6 @@ class TrainerDirectories:
     def list_all(self) -> list[Path]:
         return [Path(self._trainer.args.output_dir)]
 
-    def list_event_logs(self) -> list[tuple[Path, Any]]:
-        return [(Path(board.logging_dir), board.tb_writer) for board in self._boards]
-
     def state_dict(self) -> dict[str, Any]:
         output_dir = self._trainer.args.output_dir
         logs = [board.logging_dir for board in self._boards]

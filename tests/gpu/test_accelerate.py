@@ -1,4 +1,4 @@
-"""The adapters on two GPUs."""
+"""The Accelerator on two GPUs."""
 
 from __future__ import annotations
 
@@ -17,11 +17,8 @@ pytestmark = ON_GPU
 
 
 @needs_two
-@pytest.mark.skipif(
-    not all(map(find_spec, ("lightning", "transformers", "accelerate"))),
-    reason="needs the frameworks",
-)
-def test_each_adapter_uses_only_its_workers_gpu(tmp_path: Path) -> None:
+@pytest.mark.skipif(not find_spec("accelerate"), reason="needs Accelerate")
+def test_each_worker_uses_only_its_own_gpu(tmp_path: Path) -> None:
     command = [
         "run",
         "--workers=2",
@@ -30,7 +27,7 @@ def test_each_adapter_uses_only_its_workers_gpu(tmp_path: Path) -> None:
         str(tmp_path / "run"),
         "--no-report",
     ]
-    command += [str(Path(__file__).with_name("adapter_job.py")), str(tmp_path)]
+    command += [str(Path(__file__).with_name("accelerate_job.py")), str(tmp_path)]
     with WorkerProcesses(tmp_path) as processes:
         launcher = processes.start(forked.main, command, name="launcher")
         assert launcher.wait(250) == 0, launcher.log[-3000:]
@@ -41,8 +38,6 @@ def test_each_adapter_uses_only_its_workers_gpu(tmp_path: Path) -> None:
         torch.nn.functional.cross_entropy(model(x), y).backward()
         optimizer.step()
     for rank in range(2):
-        results = torch.load(tmp_path / f"{rank}.pt")
-        assert len(results) == 3
-        for name, (devices, weights) in results.items():
-            assert devices == [f"cuda:{rank}"], name
-            torch.testing.assert_close(weights, model.state_dict(), rtol=1e-3, atol=1e-5)
+        devices, weights = torch.load(tmp_path / f"{rank}.pt")
+        assert devices == [f"cuda:{rank}"]
+        torch.testing.assert_close(weights, model.state_dict(), rtol=1e-3, atol=1e-5)
