@@ -84,15 +84,13 @@ test-versions: install
 		$(BIN)/python -m pytest --suite versions tests/install -k torch-$$version; \
 		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/torch-only/site-packages $(PYTEST) --suite fast; done
 
-# Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.
 OLDEST_VENV := $(VENV)/oldest-transformers
 test-oldest: install
 	$(BIN)/python -m venv --without-pip $(OLDEST_VENV)
 	$(BIN)/uv pip install --quiet --python $(OLDEST_VENV) $$(grep '^torch==' constraints.txt) \
 		transformers==5.6.0 accelerate==1.11.0 \
 		--editable '.[transformers,report]' pytest pytest-timeout pytest-xdist hypothesis
-	$(OLDEST_VENV)/bin/python -m pytest tests/integrations/test_transformers.py \
-		-m "not processes" -k "not stream and not all_workers and not survives"
+	$(OLDEST_VENV)/bin/python -m pytest --suite slow tests/trainers/test_transformers.py
 
 # These tests cover the code that reads frames, bytecode or reference counts, forks, or adds audit hooks.
 INTERPRETER_TESTS := tests/_support/test_heap.py tests/_support/test_rank_reads.py \

@@ -68,6 +68,7 @@ nav:
   - Reference:
       - limits.md
       - results.md
+      - reference/trainers.md
       - reference/scripts.md
       - reference/launcher.md
       - security.md

@@ -70,8 +70,8 @@ API = {
         ["shoal.Fleet.begin_step", "shoal.fleet.training_step.TrainingStep"],
     ),
     "integrations": Subject(
-        "Adapters",
-        "For [Lightning, Hugging Face trainers and Accelerate](trainers.md).",
+        "Frameworks",
+        "For [Lightning, Hugging Face trainers](trainers.md) and [Accelerate](porting.md#accelerate).",
         qualify(
             "shoal.integrations", "lightning transformers accelerate accelerate.Accelerator.epochs"
         ),

@@ -22,7 +22,7 @@ from shoal.report.run import load_run
 from shoal.study.spec_file import format_toml
 
 SCRIPTS = Path(__file__).with_name("scripts")
-GROUPS = ("ddp_sgd", "fleet_sgd", "lightning_sgd", "ddp_adamw", "accelerate_adamw", "trainer_adamw")
+GROUPS = ("ddp_sgd", "fleet_sgd", "ddp_adamw", "accelerate_adamw")
 GLOBAL_BATCH = 128
 EPOCHS = 4
 TRAIN_SAMPLES = 16_384

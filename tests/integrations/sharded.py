@@ -1,4 +1,4 @@
-"""An Accelerate script that runs with and without shoal, and ``python sharded.py DIRECTORY CASE...`` to launch it.
+"""A script that runs with and without shoal, and ``python sharded.py DIRECTORY CASE...`` to launch it.
 
 A case is ``accelerate-FEATURE-...``. With ``plain`` it is Accelerate alone, in one process. Otherwise it has
 two replicas of two workers, or with ``single`` one. An epoch's last step has fewer batches than workers.

@@ -26,7 +26,7 @@ from shoal.ports.accelerate.sharding.whole_state import match_layout
 MIXED_TENSORS = Patch(
     "`data`, `full_tensor`, `to_local`, `redistribute`, `placements` and `device_mesh` of `torch.Tensor`, and "
     "`DTensor.__torch_function__`",
-    active="From when an adapter has made its sharded model whole, until it shards one again",
+    active="From when the Accelerate port has made its sharded model whole, until it shards one again",
     purpose="The whole weights work with code for sharded ones, and with sharded copies from training.",
 )
 

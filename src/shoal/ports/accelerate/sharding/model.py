@@ -1,4 +1,4 @@
-"""Under ``shoal run --replica-size K``, shard a framework's model with ``fully_shard``."""
+"""Under ``shoal run --replica-size K``, shard a prepared model with ``fully_shard``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from shoal.ports.accelerate.sharding.shard_saves import shard_saves
 from shoal.ports.accelerate.sharding.whole_state import accept_whole_state, accept_whole_weights
 
 _REPLACED = Patch(
-    "The class of each parameter that an adapter has replaced with a sharded one",
+    "The class of each parameter that the Accelerate port has replaced with a sharded one",
     active="Under `--replica-size`",
     purpose="It stands for the sharded parameter, so an earlier list of parameters can be clipped or frozen.",
 )
@@ -39,15 +39,15 @@ sharded_by_adapter: WeakSet[nn.Module] = WeakSet()
 _originals: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 
 LayerClasses = type | str | Sequence[type | str] | None
-"""The adapters' option ``shard_layers``: classes of modules, or their names."""
+"""The option ``shard_layers``: classes of modules, or their names."""
 
 
 def create_mesh(device: torch.device) -> Any:
-    """Return a mesh of all workers, with the dimensions of Lightning's ``ModelParallelStrategy``."""
+    """Return a mesh of all workers, with the dimension ``data_parallel``."""
     from torch.distributed.device_mesh import init_device_mesh
 
     default_group.install()
-    close_fleets_of(None)  # An earlier trainer has left its fleet open.
+    close_fleets_of(None)  # An earlier Accelerator has left its fleet open.
     shape = default_group.outside_peers().position()[1], 1
     return init_device_mesh(device.type, shape, mesh_dim_names=("data_parallel", "tensor_parallel"))
 

@@ -22,7 +22,7 @@ from shoal.errors import UsageError
 _WRITERS = Patch(
     "`torch.save`, the pickling of a `DTensor`, safetensors' `storage_ptr` and transformers' "
     "`save_pretrained`",
-    active="Once an adapter has sharded a model",
+    active="Once the Accelerate port has sharded a model",
     purpose="They refuse to write a shard, and name the call that writes the whole model.",
 )
 DURING_TRAINING = "The model is sharded until training ends."

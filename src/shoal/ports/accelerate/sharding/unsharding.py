@@ -78,7 +78,7 @@ def unshard(run: AcceleratorRun, optimizers: Sequence[Optimizer]) -> ExitStack:
     undo.callback(setattr, shard_saves, "reason", DURING_TRAINING)
     if has_copies:  # Each worker can then copy them into the parameters without a gather.
         shard_saves.reason = (
-            "The model stays sharded after training, because a callback or a registered object holds "
+            "The model stays sharded after training, because a registered object holds "
             "sharded tensors too."
         )
         return undo

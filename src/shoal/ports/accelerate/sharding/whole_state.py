@@ -1,4 +1,4 @@
-"""Let a framework write and read its ordinary, unsharded files for a sharded model.
+"""Let Accelerate write and read its ordinary, unsharded files for a sharded model.
 
 Writing is a collective, and only the primary holds the whole state, in host memory. Reading is local: each
 worker takes its part of the whole tensors.
