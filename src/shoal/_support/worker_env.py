@@ -32,17 +32,11 @@ REPLICA_SIZE_VARIABLE = "SHOAL_REPLICA_SIZE"
 OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
 START_SEED_VARIABLE = "SHOAL_START_SEED"
 ADAPT_VARIABLE = "SHOAL_ADAPT"
-RESTARTS_TRAINER_VARIABLE = "SHOAL_RESTARTS_TRAINER"
 FIRST_SIZE_VARIABLE = "SHOAL_FIRST_SIZE"
 COMMAND_VARIABLE = "SHOAL_USER_COMMAND"
 RESUME_ARGUMENTS_VARIABLE = "SHOAL_ADDS_ARGUMENTS"
 
-COMMON_VARIABLES = (
-    START_SEED_VARIABLE,
-    ADAPT_VARIABLE,
-    RESTARTS_TRAINER_VARIABLE,
-    RESUME_ARGUMENTS_VARIABLE,
-)
+COMMON_VARIABLES = (START_SEED_VARIABLE, ADAPT_VARIABLE, RESUME_ARGUMENTS_VARIABLE)
 """These are equal for all workers of a fork server, so its imports may read them."""
 
 
@@ -196,13 +190,13 @@ class WorkerEnvironment:
 
     @property
     def is_adapted(self) -> bool:
-        """Whether the launcher applies an adapter to code that does not know about shoal."""
+        """Whether the run or the trial has ``--adapt``, or the run's script has imported an adapter."""
         return ADAPT_VARIABLE in self._variables
 
     @property
     def restarts_trainer(self) -> bool:
-        """Whether an adapted trainer runs its own loop, and all ranks restart from its checkpoint."""
-        return RESTARTS_TRAINER_VARIABLE in self._variables
+        """Whether this is a rank of an adapted run, in which all restart from the trainer's checkpoint."""
+        return self.is_adapted and self.is_launched
 
     @property
     def first_size(self) -> int | None:

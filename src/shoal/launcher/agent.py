@@ -809,8 +809,14 @@ class NodeAgent:
         for name in self.processes:
             self.link.forward_metrics(name)
 
-    def _follow_trainer(self, attempt: int, first_size: int | None) -> None:
-        """Keep what a takeover needs, and replace finished ranks if a peer's failure restarts the run."""
+    def _follow_trainer(self, attempt: int, first_size: int | None, framework: str | None) -> None:
+        """Keep what a takeover needs, and replace finished ranks if a peer's failure restarts the run.
+
+        Args:
+            framework: That of an adapter which the script has imported since the run's launch.
+        """
+        if framework and not self.config.restarts_trainer:
+            self.config = self.config.with_adapter(framework)
         if first_size != self.config.first_size:
             self.config = replace(self.config, first_size=first_size)
         completed = self._exits.completed

@@ -29,7 +29,6 @@ from shoal._support.worker_env import (
     OVERRIDES_VARIABLE,
     PATIENCE_VARIABLE,
     REPLICA_SIZE_VARIABLE,
-    RESTARTS_TRAINER_VARIABLE,
     RESUME_ARGUMENTS_VARIABLE,
     RESUME_VARIABLE,
     RUN_DIR_VARIABLE,
@@ -269,7 +268,6 @@ def build_environment(
         RUN_FILES_VARIABLE,
         RESUME_ARGUMENTS_VARIABLE,
         ADAPT_VARIABLE,
-        RESTARTS_TRAINER_VARIABLE,
         FIRST_SIZE_VARIABLE,
         COMMAND_VARIABLE,
     )
@@ -286,8 +284,6 @@ def build_environment(
     if config.resume_arguments or config.local_batch:
         environment[RESUME_ARGUMENTS_VARIABLE] = "1"
     environment |= build_variables(config.overrides.adapt, config.user_command)
-    if config.restarts_trainer:
-        environment[RESTARTS_TRAINER_VARIABLE] = "1"
     if not config.forks:
         environment[FORK_VARIABLE] = "0"
     if config.resume:

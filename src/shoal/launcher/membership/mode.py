@@ -1,7 +1,8 @@
 """Decide a run's mode, and give each starting worker torchrun's variables.
 
 What the script does first decides the mode: it calls shoal, or it creates torch's process group. Until
-then both are possible, so every worker starts with variables that would serve either.
+then both are possible, so every worker starts with variables that would serve either. A script that imports
+a trainer's adapter gives the run ``--adapt``, and starts again.
 
 In restart mode, the workers that start together are an *attempt*. It only ever ends as a whole, and
 :mod:`shoal.launcher.supervisor.restarts` begins the next one.
@@ -20,6 +21,7 @@ from typing import Any
 from shoal._support.trainer_progress import TrainerProgress
 from shoal._support.worker_env import FIRST_SIZE_VARIABLE
 from shoal.distributed.control.http import HttpError, Text
+from shoal.distributed.control.overrides import FRAMEWORKS
 from shoal.distributed.control.supervisor_client import WATCH_SECONDS
 from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.membership.registry import WorkerRegistry
@@ -62,6 +64,7 @@ class Attempt:
         ranks: The workers that have been given a rank.
         idle: Those beyond ``size`` that are ready to start.
         calls_shoal: The script has called shoal after all.
+        imported_adapter: The framework whose adapter the script has imported, in a run without ``--adapt``.
         errors: The tracebacks that workers have reported, the earliest first.
         steps: The most optimizer steps that a worker has reported.
         active_at: When a worker last stepped or printed.
@@ -85,6 +88,7 @@ class Attempt:
     ranks: frozenset[str] = frozenset()
     idle: frozenset[str] = frozenset()
     calls_shoal: bool = False
+    imported_adapter: str = ""
     errors: dict[str, str] = field(default_factory=dict[str, str])
     steps: int = 0
     active_at: float = math.inf
@@ -130,7 +134,7 @@ class ModeService:
 
     Attributes:
         run_variables: The variables that are the same for the whole run.
-        restarts_trainer: See ``LaunchConfig``. It ends if the script calls shoal itself.
+        restarts_trainer: See ``LaunchConfig``.
         has_node_per_worker: Each worker sees only its own device, as under Ray.
         absent_machines: How many more have to join before any script starts.
         refusal: Why the size cannot change now, if it cannot.
@@ -160,7 +164,6 @@ class ModeService:
         with self._changed:
             self.mode = mode
             self.attempt = attempt
-            self.restarts_trainer &= mode is Mode.RESTART
             self._report_numbers.clear()
             self._changed.notify_all()
 
@@ -206,7 +209,8 @@ class ModeService:
     def _start(self, member: WorkerRecord, address: str, port: int) -> Reply:
         attempt = self.attempt
         # The request of a worker of the last attempt may still be waiting here.
-        if self.absent_machines or not (attempt.is_open and member.alive):
+        is_open = attempt.is_open and not attempt.imported_adapter
+        if self.absent_machines or not (is_open and member.alive):
             return {}
         if self.mode is Mode.ELASTIC_WITHOUT_VARIABLES:
             return {"mode": self.mode, "variables": {}, "arguments": [], "placeholders": {}}
@@ -288,6 +292,18 @@ class ModeService:
             self.attempt.calls_shoal = True
             self._registry.wake()
             return {"may_continue": self.mode is not Mode.RESTART}
+
+    def on_imports_adapter(self, name: str, framework: str) -> Reply:
+        """Record that a script without ``--adapt`` imports an adapter. All its workers will be replaced."""
+        self._find(name)
+        if framework not in FRAMEWORKS:
+            raise HttpError(400, f"{framework!r} is no framework that shoal adapts.")
+        with self._changed:
+            if self.mode not in (Mode.UNDECIDED, Mode.RESTART):
+                return {"may_continue": True}  # It is a port, and the adapter refuses to be used.
+            self.attempt.imported_adapter = framework
+            self._registry.wake()
+            return {"may_continue": False}
 
     def _decide(self, mode: Mode) -> None:
         if self.mode is Mode.UNDECIDED:

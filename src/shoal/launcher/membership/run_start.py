@@ -106,9 +106,6 @@ class RunStart:
             previous: The size that the last set-up has seen, or 0 if this is the launch's first.
         """
         self._unused_results = []
-        if self._overrides.adapt:
-            # A tool derives its schedule from the world size, and the adapter its global batch.
-            return self.fix_first_size(worker, previous or wanted)
         if size := self._overrides.world_size:
             self._unused_results = list(next(iter(self._starts.values()), {}).get("results", ()))
             return size
@@ -130,7 +127,7 @@ class RunStart:
     def fix_first_size(self, worker: str, size: int) -> int:
         """Under ``--adapt``, return the first size. A run without one stores ``--world-size`` or ``size``."""
         if None not in self._starts:
-            row = {"kind": "start_size", "workers": self._overrides.world_size or size}
+            row = {"kind": "start_size", "workers": self.first_size or size}
             self._starts[None] = row
             self._registry.events.put(worker, row)
         return self._starts[None]["workers"]
@@ -146,7 +143,7 @@ class RunStart:
         self._take_description(described)
         batch = self.held_batch or described.get("global_batch")
         is_new = batch not in self._starts and (self.is_split or not self._starts)
-        if not (is_new and size and batch) or self._is_first_size_unknown or self._overrides.adapt:
+        if not (is_new and size and batch) or self._is_first_size_unknown:
             return None
         start = {
             "workers": size,

@@ -238,11 +238,6 @@ class ExitHandler:
         ended = (member for member in self.registry.members() if member.code == SUCCESS)
         return [m.name for m in ended if m.leave_requested_at is None or m.name in self._finishers]
 
-    def count_local_finishers(self) -> int:
-        """Return the number of this machine's workers that have run the script's end."""
-        members = (m for m in self.registry.members() if m.name in self._past_loop)
-        return sum(not member.host and member.code == SUCCESS for member in members)
-
     def expect_model(self) -> None:
         """Record that the run trains, and so has to end with a final model."""
         if not self._past_loop:
@@ -418,8 +413,7 @@ class ExitHandler:
         members = registry.members()
         copies = sum(m.code == SUCCESS and m.leave_requested_at is None for m in members)
         has_run_alone = copies > 1 and all(m.connected_at is None for m in members)
-        # Under --adapt, a worker refuses that itself, unless its trainer only evaluates.
-        if has_run_alone and not self.config.overrides.adapt:
+        if has_run_alone:
             self.fail(
                 FAILURE,
                 f"The script never called shoal.init or created a process group, so {copies} workers each "
@@ -436,8 +430,7 @@ class ExitHandler:
                 "missing. Use --resume to write it."
             )
             self.shutdown.fail(FAILURE, message, already_stopping=False)
-        ends_with_model = bool(self._past_loop) and not self.config.overrides.adapt
-        has_succeeded = ends_with_model and self.shutdown.exit_code is None
+        has_succeeded = bool(self._past_loop) and self.shutdown.exit_code is None
         if has_succeeded and (message := describe_foreign_model(self.config.run_dir)):
             self.shutdown.fail(FAILURE, message, already_stopping=False)
         if self._missing_model is not None and self.shutdown.exit_code is None:
@@ -472,7 +465,7 @@ class ExitHandler:
         if ran_alone and member.connected_at is None and member.leave_requested_at is None:
             if self.registry.state.ever_committed:
                 self._report_exit_in_setup(member)
-            elif not (self._warned_no_init or self.config.overrides.adapt):
+            elif not self._warned_no_init:
                 self._warned_no_init = True
                 self.outputs.note(
                     f"Warning: {member.name} ended without calling shoal.init, so nothing it "
@@ -484,9 +477,8 @@ class ExitHandler:
         """Explain a later worker whose script ended before ``shoal.init``, although others have trained."""
         log = self.outputs.log_path(member.name)
         output = "in its log on that machine" if member.host else last_line(log)
-        start = "its trainer's loop" if self.config.overrides.adapt else "shoal.init"
         text = (
-            f"{member.name} exited with code 0 before it reached {start}, so it did not join. A "
+            f"{member.name} exited with code 0 before it reached shoal.init, so it did not join. A "
             "replacement runs the script's set-up again, including rank 0's, so that code must "
             f"accept the files of the running job. Its last output: {output}"
         )

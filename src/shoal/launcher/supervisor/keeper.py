@@ -165,8 +165,6 @@ class FleetKeeper:
         self.restarts = RestartCoordinator(config, registry, modes, outputs, self.exits, workers)
         self.script = ScriptChangeWatcher(config.train_script)
         self.has_logged_finish = False
-        self._has_finished_without_rank_zero = False
-        self._has_repeated_ending = False
         self._player = EventScriptPlayer(config.events, registry, workers, address, outputs)
         self._watchdog = HangWatchdog(config.hang_seconds)
         self._modes = modes
@@ -304,8 +302,6 @@ class FleetKeeper:
             self.exits.on_event(name, row)
             if kind == "finish":
                 self.has_logged_finish = True
-                # The writer is the one that started as rank 0, if that worker is present.
-                self._has_finished_without_rank_zero = member is not None and member.start_rank != 0
                 self.registry.finish(name, holders if isinstance(holders, list) else ())
             if kind == "stop_step" and not self.registry.state.stopping:
                 self.stop()
@@ -396,31 +392,6 @@ class FleetKeeper:
             member, large, small = moved
             self.outputs.record("rebalance", worker=member.name, group=large, to_group=small)
 
-    def repeat_ending_if_needed(self) -> None:
-        """Under ``--adapt``, run the script's end again if no worker that started as rank 0 has run it.
-
-        A tool may save its model only under a rank that it has stored at its start. The new workers load
-        the final checkpoint and train nothing, as on a resume.
-        """
-        registry, config = self.registry, self.config
-        is_needed = self._has_finished_without_rank_zero and not self._has_repeated_ending
-        if not (is_needed and config.overrides.adapt and config.groups is None):
-            return
-        has_succeeded = not registry.state.stopping and self.shutdown.exit_code is None
-        if registry.state.finished and has_succeeded and not registry.alive():
-            self._has_repeated_ending = True
-            self.has_logged_finish = False
-            # With fewer ranks than the first ending had, that one's files of the higher ranks would stay.
-            finishers = self.exits.count_local_finishers()
-            smallest = min(config.start, max(config.minimum, config.replica_size))
-            registry.reopen()
-            registry.size.set_local_target(max(smallest, finishers))
-            self.exits.on_next_fleet()
-            self.outputs.note(
-                "Training has ended before rank 0 was replaced. Running the script's end again, "
-                "because it may save its results only on that rank."
-            )
-
     def update_quorums(self) -> None:
         """Stop waiting for stopped children, which send SIGCHLD, and for silent machines."""
         for name, process in self.local.processes.items():
@@ -450,7 +421,7 @@ class FleetKeeper:
             member = self.registry.get(hang.name)
             assert member is not None
             self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
-            if hang.phase not in ("silent", *WAITING_PHASES) and not self.config.overrides.adapt:
+            if hang.phase not in ("silent", *WAITING_PHASES):
                 self.outputs.note(
                     f"If {hang.name} was working, wrap that code in `with "
                     "fleet.long_operation():`, or raise --hang-seconds."
@@ -482,9 +453,8 @@ class FleetKeeper:
             )
         else:
             names = ", ".join(member.name for member in starting)
-            start = "the trainer's loop" if self.config.overrides.adapt else "shoal.init"
             self.outputs.note(
-                f"Still waiting for {names} to reach {start} after {seconds:.0f} s. The script's "
+                f"Still waiting for {names} to reach shoal.init after {seconds:.0f} s. The script's "
                 "set-up has no time limit."
             )
 

@@ -220,10 +220,6 @@ class RestartCoordinator:
             text = f"Elastic mode: each replica is sharded over {self.config.replica_size} workers."
         elif self.modes.restarts_trainer:
             text = _RESTARTING_TRAINER
-        elif framework := self.config.overrides.adapt:
-            text = (
-                f"Elastic mode: with the {framework} adapter, a failure restarts only that worker."
-            )
         elif mode is not Mode.RESTART:
             text = "Elastic mode: the script calls shoal, so a failure restarts only that worker."
         elif self.config.may_restart:
@@ -251,7 +247,8 @@ class RestartCoordinator:
             is_early = member.exited_at is not None and member.exited_at < self._decided_at
             if is_early and attempt.number == 0 and member not in self._exited:
                 self._exited.append(member)  # It ended before the mode was known.
-        if self._has_failure() or self._has_stopped_rank() or attempt.calls_shoal:
+        has_other_mode = attempt.calls_shoal or bool(attempt.imported_adapter)
+        if self._has_failure() or self._has_stopped_rank() or has_other_mode:
             self._end_attempt(now)
         elif self.has_finished_rank:
             if all(member in self._exited for member in self.modes.list_ranks()):
@@ -387,6 +384,8 @@ class RestartCoordinator:
         attempt = self.modes.attempt
         if attempt.calls_shoal:
             return self._become_elastic()
+        if attempt.imported_adapter:
+            return self._prepare_attempt(attempt.number, now, due_at=now)
         culprit = self._find_culprit()
         is_failure = culprit is not None or self._is_stalled
         self._is_resize = not (is_failure or self._has_finished_untrained())
@@ -398,14 +397,17 @@ class RestartCoordinator:
         if self._is_resize and not (self._may_resize() and self._may_follow_stop()):
             return
         due_at = now if self._is_resize else self._judge_attempt(culprit, now)
-        if due_at is None:
-            return
+        if due_at is not None:
+            self._prepare_attempt(attempt.number + 1, now, due_at=due_at)
+
+    def _prepare_attempt(self, number: int, now: float, *, due_at: float) -> None:
+        self._phase = AttemptPhase.WAITING
         hosts = {m.host for m in self._ending if m.host and self._will_return(m)}
         self._returning = dict.fromkeys(hosts, now + RETURN_SECONDS)
         self._exited = [m for m in self._exited if m not in self._ending]
         self._is_stalled = False
         self._due_at = due_at
-        self.modes.begin(Mode.RESTART, Attempt(number=attempt.number + 1, is_open=False))
+        self.modes.begin(Mode.RESTART, Attempt(number=number, is_open=False))
 
     def _will_return(self, member: WorkerRecord) -> bool:
         """A machine also replaces a trainer's finished ranks, once it sees that another attempt follows."""
@@ -431,9 +433,6 @@ class RestartCoordinator:
         return False
 
     def _become_elastic(self) -> None:
-        if self.modes.restarts_trainer:
-            self.outputs.note("The script calls shoal itself, so it starts again in elastic mode.")
-            return self.modes.begin(Mode.ELASTIC, Attempt())
         if option := self.config.restart_option:
             message = f"The script calls shoal, which resumes and resizes it. Omit {option}."
             return self.exits.fail(USER_ERROR, message)

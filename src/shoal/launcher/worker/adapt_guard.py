@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import dropwhile, groupby
 from typing import Any, NoReturn
 
-from shoal._support.first_use import on_close, on_init
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
 from shoal._support.trainer_progress import trainer_link
@@ -33,7 +32,7 @@ _WRAPPERS = Patch(
 _STEP_HOOK = Patch(
     "A hook before the step of every optimizer",
     active="With `--adapt`, until a trainer starts training",
-    purpose="Refuses a step that no adapter would synchronize.",
+    purpose="Refuses a step of the other framework's trainer.",
 )
 _START_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.exec", "os.posix_spawn"})
 _OTHER_LOOPS = (
@@ -52,7 +51,7 @@ def require_adapter() -> Iterator[None]:
 
     Raises:
         UsageError: It starts another launcher, creates no trainer, or steps an optimizer in another
-            framework's. The elastic adapters also refuse a step outside any trainer.
+            framework's.
     """
     if (framework := worker_env.adapted_framework) is None:
         yield
@@ -71,7 +70,6 @@ def require_adapter() -> Iterator[None]:
         guard.check_end()
     finally:
         guard.close()
-        on_close.clear()
 
 
 class AdaptGuard:
@@ -82,7 +80,6 @@ class AdaptGuard:
         self._pid: int | None = os.getpid()
         self._created: set[str] = set()  # the frameworks that have a trainer
         self._refusal: UsageError | None = None
-        self._training_error: UsageError | None = None  # that of the latest training
         # A later worker may find that its work is done, and a script may evaluate on one rank.
         is_rank_zero = os.environ.get("RANK", "0") == "0"
         self._needs_trainer = is_rank_zero and not worker_env.run_files
@@ -102,9 +99,7 @@ class AdaptGuard:
         # The worker's own program may be a launcher. A module that trains is what it should be.
         if own is not None and own.launcher != other_launchers.INTERPRETER:
             self._check_launch(own)
-        on_init.append(self.close)
         trainer_link.on_training.append(self.close)
-        on_close.append(self._note_training_end)
         _start_listeners.append(self._check_start)
         _add_audit_hook()
         self._after_import("torch.optim.optimizer", self._watch_steps)
@@ -119,14 +114,10 @@ class AdaptGuard:
         _start_listeners.clear()
         _STEP_HOOK.undo()
 
-    def _note_training_end(self, error: BaseException | None) -> None:
-        """A tool may catch every error of its training, and go on with an earlier checkpoint."""
-        self._training_error = error if isinstance(error, UsageError) else None
-
     def repeat_refusal(self) -> None:
         """Raise the refusal again, since the script may have caught it or replaced it with another error."""
-        if (error := self._refusal or self._training_error) is not None:
-            raise error from None
+        if self._refusal is not None:
+            raise self._refusal from None
 
     def check_end(self) -> None:
         if not (self._awaits_trainer and self._needs_trainer):
@@ -169,10 +160,6 @@ class AdaptGuard:
         running = find_running_trainer()
         if running is not None and running.framework != self._framework:
             self._refuse(f"{problem} {_suggest_framework(running.framework)}")
-        if (
-            not worker_env.restarts_trainer
-        ):  # With torch's own process group, it is torchrun's step.
-            self._refuse(f"{problem} {_OTHER_LOOPS}")
 
     def _watch_torchrun(self, module: Any) -> None:
         def check(config: Any, entrypoint: Any, args: Sequence[Any], *_: Any, **__: Any) -> None:

@@ -28,8 +28,8 @@ from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
 from shoal._support.trainer_progress import trainer_link
-from shoal._support.worker_env import RESTARTS_TRAINER_VARIABLE, worker_env
-from shoal.errors import ResumableStop, ShoalError
+from shoal._support.worker_env import worker_env
+from shoal.errors import ResumableStop, ShoalError, UsageError
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.drain import count_pending_bytes
 from shoal.launcher.size_placeholders import ACCUMULATION, fill_placeholders
@@ -153,10 +153,10 @@ class ScriptLink:
         self._port = reply["variables"].get("MASTER_PORT")
         self._is_rank_zero = reply["variables"].get("RANK") == "0"
         on_first_use.append(self._note_use)
-        if reply["mode"] != "restart":
-            os.environ.pop(RESTARTS_TRAINER_VARIABLE, None)  # The script has called shoal itself.
-        has_elastic_adapter = worker_env.is_adapted and not worker_env.restarts_trainer
-        self.uses_shoal = reply["mode"].startswith("elastic") or has_elastic_adapter
+        self.uses_shoal = reply["mode"].startswith("elastic")
+        for framework in ("transformers", "lightning"):
+            note_import = functools.partial(self._note_adapter, framework)
+            after_import(f"shoal.integrations.{framework}", note_import)
         self._stop_noting_reads = watch_reads(early_reads)
         if not self.uses_shoal:
             after_import("torch.optim.optimizer", self._count_steps)
@@ -167,8 +167,8 @@ class ScriptLink:
         if first := reply.get("order_accumulation"):
             present = int(reply["placeholders"][ACCUMULATION])
             after_import("transformers.trainer", lambda m: keep_length_groups(m, first, present))
-        # An adapter has to keep its framework from creating a process group, before it is called.
-        after_import("shoal.integrations.shared.run", lambda _module: self._become_elastic())
+        # This adapter has to keep Accelerate from creating a process group, before it is called.
+        after_import("shoal.ports.accelerate.run", lambda _module: self._become_elastic())
         arguments = [*arguments, *reply["arguments"]]
         return [fill_placeholders(argument, reply["placeholders"]) for argument in arguments]
 
@@ -178,11 +178,24 @@ class ScriptLink:
         control = worker_env.control_address, worker_env.token
         self._send_claims = CheckpointClaims(CheckpointPattern(pattern, Path.cwd()), *control).send
 
+    def _note_adapter(self, framework: str, _module: object) -> None:
+        """Have the run start again with ``--adapt``, which has to precede the script's set-up."""
+        if self._is_watching and not worker_env.is_adapted:
+            self._ask_to_continue("imports_adapter", framework=framework)
+
     def _note_use(self) -> None:
+        if worker_env.restarts_trainer:
+            raise UsageError(
+                f"The script calls shoal as a port does, but its {worker_env.adapted_framework} "
+                "Trainer runs its own loop on torch's process group. Remove that call, such as "
+                "shoal.init_process_group(). For a port, remove --adapt and the adapter's import."
+            )
         self._become_elastic()
         self._stop_noting_reads()
 
     def _become_elastic(self) -> None:
+        if worker_env.restarts_trainer:
+            return  # Importing another adapter is no use of it.
         if self._is_watching:
             # The call of shoal that follows explains why the supervisor does not answer.
             with contextlib.suppress(ResumableStop):
@@ -372,9 +385,9 @@ class ScriptLink:
         with contextlib.suppress(OSError, ShoalError):
             self._report(client, is_last=True)
 
-    def _ask_to_continue(self, route: str) -> None:
+    def _ask_to_continue(self, route: str, **body: object) -> None:
         """Report an event. If this worker may not continue, it waits here for the supervisor to end it."""
-        while not self._call(route)["may_continue"]:
+        while not self._call(route, **body)["may_continue"]:
             time.sleep(_RETRY_SECONDS)
 
     def _connect(self) -> ControlClient:

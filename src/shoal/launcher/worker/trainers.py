@@ -7,7 +7,6 @@ import traceback
 from typing import Any, NamedTuple
 
 from shoal.frameworks.packages import LIGHTNING_PACKAGES
-from shoal.integrations.shared import refusals
 
 TRAINER_MODULES = {
     "transformers.trainer": "transformers",
@@ -37,7 +36,7 @@ def find_running_trainer() -> RunningTrainer | None:
 
 
 def _has_plain_strategy(trainer: Any) -> bool:
-    is_auto = type(trainer.strategy).__name__ == "SingleDeviceStrategy"
-    if not is_auto and refusals.name_unsupported_strategy(trainer.strategy):
-        return False
-    return not refusals.list_used(refusals.check_lightning_trainer(trainer))
+    kinds = {kind.__name__ for kind in type(trainer.strategy).__mro__}
+    is_plain = bool(kinds & {"DDPStrategy", "SingleDeviceStrategy"})
+    starts_processes = getattr(trainer.strategy, "_start_method", "popen") != "popen"
+    return is_plain and "DeepSpeedStrategy" not in kinds and not starts_processes

@@ -72,7 +72,7 @@ _PACKAGE = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
 
 _ACCELERATE_STATE = Patch(
     "`accelerate.PartialState.__init__`",
-    active="Under `shoal run`, once the script has called shoal or imported an adapter",
+    active="Under `shoal run`, once the script has called shoal or imported its Accelerate adapter",
     purpose="Accelerate would take `LOCAL_RANK` for a sign of torchrun, and open its own process group.",
 )
 _LOADER_SIGNALS = Patch(
@@ -140,13 +140,9 @@ def patch_tensorboardx(module: Any) -> None:
 
 
 def watch_for_trainers() -> None:
-    """Under ``--adapt``, have the adapter applied once the script imports its framework."""
-    if worker_env.restarts_trainer:
-        importlib.import_module(f"shoal.trainers.{worker_env.adapted_framework}").install()
-    elif worker_env.is_adapted:
-        from shoal.integrations import adapt
-
-        adapt.watch_imports()
+    """Under ``--adapt``, wrap the framework's ``Trainer`` once the script imports it."""
+    if framework := worker_env.adapted_framework:
+        importlib.import_module(f"shoal.trainers.{framework}").install()
 
 
 def create_adapt_guard() -> contextlib.AbstractContextManager[None]:
@@ -296,7 +292,7 @@ def preload_and_fork(command: list[str], late: LateImports) -> None:
     else:
         sys.argv = command
         statements = imports.read_script(command[0])
-    ahead = _TRAINER_MODULES if worker_env.restarts_trainer else TRAINING_MODULES
+    ahead = _TRAINER_MODULES if worker_env.is_adapted else TRAINING_MODULES
     serve(statements, [f"import {name}" for name in ahead], imports, late)
 
 
@@ -396,24 +392,26 @@ def main(script: str, arguments: list[str]) -> int:
     preload_and_fork([script, *arguments], late)
     hide_in_output(arguments)  # A fork has its own variables.
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
-    watch_for_trainers()  # A server that takes every command had no variables.
-    adapt_guard = create_adapt_guard()
     sys.path[0] = find_import_root(script)
     protect_run_files()
-    view = show_first_view([script, *arguments])
-    saved = upload_saves()
+    view = saved = None
     on_stand_ins[:] = [guard_files]
     has_raised = False
     try:
+        command = [script, *arguments]
         if worker_env.is_launched:
             arguments = _link.start(worker_env.start_seed, arguments)
-            watch_for_trainers()  # The run may have turned out to be elastic.
+        # A script that imports an adapter has only now got the variable of --adapt.
+        watch_for_trainers()
+        view = show_first_view(command)
+        saved = upload_saves()
+        if worker_env.is_launched:
             watch_trainer_logs()
             correct_rank_holders()
         # In place, because the fork server's imports may refer to this list.
         sys.argv[:] = [script, *map(expand_macros, arguments)]
         report_late_imports(late)
-        with adapt_guard:
+        with create_adapt_guard():
             run_as_main(script)
     except BaseException as raised:
         error = find_expected_error(raised)
@@ -434,8 +432,7 @@ def main(script: str, arguments: list[str]) -> int:
             text = "".join(traceback.format_exception(type(error), error, trace))
             sys.stderr.write(text)
             _link.report_error(hide_secrets(text))
-            is_unedited = _link.is_restart_mode or worker_env.is_adapted
-            if is_unedited or not lacks_process_group(error):
+            if _link.is_restart_mode or not lacks_process_group(error):
                 return end_output(1)
             return end_output(USAGE, f"shoal: {NO_PROCESS_GROUP}\n")
         if status == RESUMABLE and was_unneeded():

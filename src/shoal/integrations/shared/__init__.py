@@ -1,1 +1,0 @@
-"""What all adapters share. Nothing here imports a framework."""
