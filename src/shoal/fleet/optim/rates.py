@@ -27,7 +27,6 @@ from shoal.fleet.optim.schedulers import (
     SchedulerFinder,
     unwrap_scheduler,
 )
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.state.codec import is_plain
 from shoal.fleet.state.script_place import ScriptPlace
@@ -193,12 +192,11 @@ class LearningRates:
             elif _read(group) != base:
                 logger.warning(
                     "The script set the lr of parameter group %d to %s while it showed the scaled rate "
-                    "%s. The new value is taken as unscaled. If it was computed from the old one, as in "
-                    "`lr *= 0.1`, it is now scaled twice:%s",
+                    "%s. The new value is taken as unscaled. If it was computed from the old one, as "
+                    'in `lr *= 0.1`, it is now scaled twice: pass scheduler="manual" to shoal.init.',
                     i,
                     _read(group),
                     shown,
-                    advise('pass scheduler="manual" to shoal.init.', "pass --scaling unscaled."),
                 )
 
     def ignore_reload(self, *_: object) -> None:
@@ -244,9 +242,8 @@ class LearningRates:
             for name in self.restore(target[1]):
                 logger.warning(
                     "The run has a scheduler (%s) that this worker lacks, so its learning rate may "
-                    "differ.%s",
+                    "differ. Create all schedulers before the training loop.",
                     name,
-                    advise("Create all schedulers before the training loop."),
                 )
 
     def end_batches(self, epoch: int | None) -> None:

@@ -11,10 +11,8 @@ from torch.optim import Optimizer
 
 from shoal._support.classes import is_instance
 from shoal._support.torch_internals import SCHEDULER_MARK, inner_schedulers_of
-from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.fleet.optim.scheduler_roles import SchedulerRole, find_role, has_scheduler_members
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.state.scheduler_state import SchedulerNumbers, SchedulerState, note_first_state
 
@@ -115,10 +113,9 @@ class SchedulerFinder:
             if others and name not in self._ambiguous:
                 self._ambiguous.add(name)
                 logger.warning(
-                    "There is more than one %s, so joiners and resumes cannot restore their "
-                    "state.%s",
+                    "There is more than one %s, so joiners and resumes cannot restore their state. "
+                    "Call fleet.register(name, scheduler) for each.",
                     name,
-                    advise("Call fleet.register(name, scheduler) for each."),
                 )
             elif not others and (depth or name not in self._ambiguous):
                 self._found[name] = scheduler
@@ -126,16 +123,12 @@ class SchedulerFinder:
         self._has_seen_scheduler |= bool(candidates or self.named)
         # torch's schedulers leave this mark on their optimizer.
         is_marked = any(hasattr(handle.step, SCHEDULER_MARK) for handle in self.handles)
-        # A trainer registers its schedulers, which may be after a finished fleet's state has been loaded.
-        if depth and is_marked and not (self._has_seen_scheduler or worker_env.is_adapted):
+        if depth and is_marked and not self._has_seen_scheduler:
             self._has_seen_scheduler = True
             logger.warning(
                 "The optimizer has had a scheduler that is in none of the script's variables, so "
-                "joiners and resumes cannot restore its state.%s",
-                advise(
-                    'If it is still in use, add `fleet.register("scheduler", scheduler)` before '
-                    "the loop."
-                ),
+                "joiners and resumes cannot restore its state. If it is still in use, add "
+                '`fleet.register("scheduler", scheduler)` before the loop.',
             )
 
 

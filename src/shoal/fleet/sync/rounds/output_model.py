@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.script.advice import advise
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.fleet.step.buffers import BYTES
@@ -99,13 +98,9 @@ class LocalModelSelector:
             # A user who has named no output model gets the best one that is available.
             if leader is not None and not rounds.choice.has_chosen("output"):
                 _log.warning(
-                    "Using the last leader, because the %s model needs all workers.%s",
+                    "Using the last leader, because the %s model needs all workers. Evaluate between "
+                    "epochs, and save after an evaluation or after fleet.epochs() has ended.",
                     which,
-                    advise(
-                        "Evaluate between epochs, and save after an evaluation or after fleet.epochs() "
-                        "has ended.",
-                        "Let the tool evaluate and save once per epoch.",
-                    ),
                 )
             which = "leader"  # A mean needs an exchange, and this worker may be the faulty one.
         # The replicas of a rule that reduces are equal.
@@ -115,12 +110,9 @@ class LocalModelSelector:
             return rounds.flat.copy_model(self._own, rounds.local_center[0])
         if which != "leader" or leader is None:
             _log.warning(
-                "Using this worker's own model, because it has no current copy of the %s model.%s",
+                "Using this worker's own model, because it has no current copy of the %s model. "
+                "Evaluate or save after fleet.epochs() has ended to get that model.",
                 which,
-                advise(
-                    "Evaluate or save after fleet.epochs() has ended to get that model.",
-                    "A save after training has that model.",
-                ),
             )
             return self._own
         model = rounds.flat.copy_model(self._own, leader.row)
