@@ -1,10 +1,7 @@
 """Studies and advice for a script that has ``-m`` or ``--adapt``."""
 
 import hashlib
-import json
 import shlex
-import subprocess
-import sys
 import tomllib
 from contextlib import closing
 from dataclasses import replace
@@ -26,6 +23,7 @@ from shoal.study.scripts.pilot import _build_spec, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
 from shoal.study.spec_file import open_study, spec_from
 from shoal.study.studied_script import ScriptCommand, StudiedScript
+from shoal.study.trainer_arguments import RateArguments
 
 (GOAL, _) = list_goals("loss<0.1")
 MODULE = """
@@ -74,11 +72,6 @@ def describe(path="tool.train", is_module=True, adapt="transformers"):
     )
 
 
-def run_shoal(*words):
-    """Unlike a warm start, this has a fork server that imports transformers only once."""
-    return subprocess.run([sys.executable, "-m", "shoal", *words], capture_output=True, text=True)
-
-
 def design(script):
     return _build_spec(script, GOAL, {4: (40, 1.0), 16: (20, 2.0)})
 
@@ -95,8 +88,13 @@ def test_both_options_change_the_fingerprint_and_neither_leaves_it_as_released()
     assert describe().fingerprint() != before
 
 
-def test_a_stored_study_and_a_study_file_keep_both_options(tmp_path, monkeypatch):
-    script = describe()
+def test_a_stored_study_and_a_study_file_keep_both_options_and_the_trainers_arguments(
+    tmp_path, monkeypatch
+):
+    rates = RateArguments(
+        learning_rate=1e-5, lr_scheduler_type="cosine", warmup_steps=0, max_steps=16, are_flags=True
+    )
+    script = replace(describe(), rate_arguments=rates)
     spec = begin(StudyDirectory(Path("study")), design(script), confirm_seeds=0)
     table = tomllib.loads(as_toml(spec))
     monkeypatch.chdir("study")
@@ -174,23 +172,3 @@ def test_a_trial_of_an_unedited_module_matches_plain_pytorch():
         weight -= 0.1 * 2 * (inputs @ weight - inputs.sum(1)) @ inputs / 48
     expected = (inputs @ weight - inputs.sum(1)).square().mean().item()
     assert value == pytest.approx(expected, rel=1e-4)
-
-
-@pytest.mark.processes
-@pytest.mark.release_check
-@pytest.mark.timeout(900)
-def test_an_unedited_module_is_checked_and_its_advised_command_runs():
-    program = ["--adapt", "transformers", "-m", "tool.train"]
-    checked = run_shoal("check", "--json", *program, *ARGUMENTS)
-    report = json.loads(checked.stdout)
-    assert (report["verdict"], report["warnings"], report["resizes"]) == ("same", [], [2, 1, 2])
-
-    Path("tool/__init__.py").write_text("ROWS = 128")
-    limits = ["--max-workers", "2", "--max-trainings", "4", "--json"]
-    slow = ["--learning_rate", "0.01"]
-    advised = run_shoal("advise", *limits, *program, "--", *ARGUMENTS, *slow)
-    assert advised.returncode == 0, advised.stderr
-    words = shlex.split(json.loads(advised.stdout)["command"])
-    assert run_shoal(*words[1:]).returncode == 0
-    summary = json.loads(Path("runs/tool.train-1/summary.json").read_text())
-    assert summary["steps"] == int(words[words.index("--max-steps") + 1])

@@ -1,4 +1,4 @@
-"""Trials, probes and advised runs of Lightning, Trainer and Accelerate scripts, against plain PyTorch."""
+"""Trials of Lightning, Trainer and Accelerate scripts that call shoal, against plain PyTorch."""
 
 import json
 import runpy
@@ -129,10 +129,16 @@ def test_trial_has_the_batch_factor_and_length_that_the_study_asks_for(framework
         trial = ScriptTrial(server, script, goal, global_batch=48, lr_factor=2.0, seed=0)
         with closing(trial):
             value = trial.advance(7).metrics["val/loss"].value
-        # The trainers stop early after 2 of their own 4 steps, whose rates are then spread over 4.
+        # The trainers stop early after 2 of their own 4 steps. Lightning's rates until then are spread
+        # over 4, and Hugging Face's arguments give the whole schedule.
         runs = WholeRuns(server, script, Path("runs.jsonl"), "val/loss")
         replayed = runs.train(runs.train_own(32, 4), 48, 4, 3.0).value
-    own = [0.15 * (1 if framework == "accelerate" else k / 16) for k in (16, 15, 13, 12)]
+    sixteenths = {
+        "accelerate": (16, 16, 16, 16),
+        "lightning": (16, 15, 13, 12),
+        "transformers": (16, 12, 8, 4),
+    }
+    own = [0.15 * k / 16 for k in sixteenths[framework]]
     assert replayed == pytest.approx(descend(own), rel=1e-4)
     rates = [0.1 * (1 if framework == "accelerate" else 1 - step / 10) for step in range(7)]
     assert value == pytest.approx(descend(rates), rel=1e-4)
@@ -140,8 +146,9 @@ def test_trial_has_the_batch_factor_and_length_that_the_study_asks_for(framework
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("framework", ["accelerate"], indirect=True)
 def test_advised_run_checks_its_goal_at_its_end_and_can_be_probed(framework, monkeypatch):
-    # The run ends in the middle of its second epoch, although early stopping would end the first.
+    # The run ends in the middle of its second epoch.
     overrides = {"global_batch": 12, "max_steps": 20, "end_step": 6, "goal": "val/loss<1e-9"}
     with monkeypatch.context() as patch:
         patch.setenv(OVERRIDES_VARIABLE, json.dumps(overrides))

@@ -166,7 +166,9 @@ def advise(
     metric: Annotated[
         str | None,
         typer.Option(
-            "--metric", metavar="NAME", help="The loss of a script to compare. Default: val/loss."
+            "--metric",
+            metavar="NAME",
+            help="The loss of a script to compare. Default: its trainer's best metric, or val/loss.",
         ),
     ] = None,
     max_steps: Annotated[
@@ -238,6 +240,7 @@ def advise(
     from shoal.report.run import find_run
     from shoal.study.advise import recipe as recipes
     from shoal.study.advise.advice import advise_workers, format_options, parse_duration
+    from shoal.study.advise.earlier_run import is_trainer_run
     from shoal.study.advise.slow_links import compare_for_study, format_rules
     from shoal.study.advise.steps import select_curve
     from shoal.study.advise.timing_run import model_step_time, time_script
@@ -303,6 +306,11 @@ def advise(
     has_study_options = any((*limits_and_choices, *timing))
     if (link_workers or compare) and not link:
         raise UsageError("--link-workers and --compare need --link.")
+    if is_trainer_run(find_run(study)):
+        raise UsageError(
+            f"{study} is a trainer's run, which has neither the gradient noise nor a state to probe. "
+            "Give `shoal advise` the run's script instead, with its --adapt and -m."
+        )
     if probe:
         if has_study_options:
             raise UsageError(
@@ -384,12 +392,15 @@ def advise(
         )
     if training_advice := recipes.build_training_advice(spec, predictor, advice):
         training_advice.write(study)
+    trainer = None
     if script is None:
         command = recipes.prepare_command(study, spec, advice, notes)
     else:
         words = ["--workers", str(advice.workers), "--advice", str(study)]
         command = shlex.join(["shoal", "run", *words, *script.command.words])
         notes.append(recipes.describe_length(script))
+        if trainer := recipes.plan_trainer_arguments(script, advice.chosen):
+            notes.append(trainer.describe())
     scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
     warnings = [*advice.warnings, *summary.warnings]
     advice = replace(advice, warnings=warnings, notes=[scope, *advice.notes, *notes])
@@ -404,6 +415,7 @@ def advise(
     if as_json:
         # Released versions had their warnings among the notes.
         document = asdict(advice) | {"notes": [*advice.notes, *warnings]}
+        document |= {"trainer_arguments": trainer.arguments} if trainer else {}
         document |= {"rules": asdict(rules)} if rules else {}
         echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:

@@ -7,7 +7,7 @@ import hashlib
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher.worker import module_main
 from shoal.scaling.measured import interpolate_lr
+from shoal.study.trainer_arguments import RateArguments
 
 _COUNTS = ("max_steps", "local_batch", "micro_batch", "gradient_bytes")
 
@@ -102,6 +103,7 @@ class StudiedScript:
         schedule: The JSON of the script's ``RecordedSchedule``. Without one, as in the studies of
             version 0.3, the script's own schedulers plan for ``max_steps``.
         lengths: Ascending global batches, each with the steps that ``schedule`` spans there.
+        rate_arguments: Those of a Hugging Face trainer, if trials set its rates through them.
     """
 
     directory: Path
@@ -117,6 +119,7 @@ class StudiedScript:
     lengths: tuple[tuple[int, int], ...] = ()
     is_module: bool = False
     adapt: str | None = None
+    rate_arguments: RateArguments | None = None
 
     @classmethod
     def from_parameters(
@@ -130,7 +133,9 @@ class StudiedScript:
             )
         table = ConfigTable(values, "workload_parameters")
         lengths = table.table("lengths")
+        rates = table.table("rate_arguments")
         return cls(
+            rate_arguments=RateArguments.from_table(rates) if "rate_arguments" in table else None,
             schedule=table.get("schedule", str),
             lengths=tuple(sorted((int(batch), lengths.require(batch, int)) for batch in lengths)),
             directory=(base or Path()).resolve(),
@@ -154,6 +159,7 @@ class StudiedScript:
             **({"lengths": {str(b): steps for b, steps in self.lengths}} if self.lengths else {}),
             **({"is_module": True} if self.is_module else {}),
             **({"adapt": self.adapt} if self.adapt else {}),
+            **({"rate_arguments": asdict(self.rate_arguments)} if self.rate_arguments else {}),
         }
 
     @property

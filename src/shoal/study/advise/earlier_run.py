@@ -11,11 +11,18 @@ from typing import Any
 from shoal._support.journal import read
 from shoal._support.masking import mask_secrets
 from shoal.errors import UsageError
+from shoal.launcher.outputs.attempts import describe_trainer
 from shoal.launcher.outputs.summary import list_reports
 from shoal.report.run import StepColumns, load_run
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.scripts.whole_runs import WholeRun
 from shoal.study.studied_script import ScriptCommand
+
+
+def is_trainer_run(directory: Path) -> bool:
+    """Whether a trainer ran its own loop, so that the run has no rows of steps and no fleet's state."""
+    path = directory / "events.jsonl"
+    return path.exists() and describe_trainer(read(path)) is not None
 
 
 def read_run(directory: Path, script: ScriptCommand) -> tuple[StepColumns, dict[str, float]]:

@@ -432,7 +432,7 @@ def open_branches(
 
         def run(branch: BranchStart, batch: int, save: Path | None) -> float:
             seed = (state["progress"]["seed"] + (1 if save else 2)) % 2**63
-            # A trainer must not reach its end, where it saves, nor plan a schedule of a few steps.
+            # The script must not reach its end, where it saves, nor plan a schedule of a few steps.
             length = branch.steps + _SPARE_STEPS
             overrides = RunOverrides(global_batch=batch, seed=seed, max_steps=length, is_trial=True)
             with closing(

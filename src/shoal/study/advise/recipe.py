@@ -20,8 +20,10 @@ from shoal.recipes.config import Recipe, parse_command
 from shoal.recipes.training import open_workload
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
 from shoal.scaling.schedules import convert_lengths
-from shoal.study.advise.advice import Advice
+from shoal.study.advise.advice import Advice, WorkerOption
+from shoal.study.advise.short_runs import round_rate
 from shoal.study.advise.steps import StepsPredictor
+from shoal.study.advise.trainer_command import TrainerCommand, plan_trainer_command
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import format_toml, format_toml_value
 from shoal.study.studied_script import ScriptCommand, StudiedScript
@@ -281,6 +283,14 @@ def follow_advice(
     else:
         advised = replace(advised, end_step=length)
     return advised.updated_by(given)
+
+
+def plan_trainer_arguments(script: StudiedScript, option: WorkerOption) -> TrainerCommand | None:
+    """Return the option in a Hugging Face trainer's own arguments, if its trials have set those."""
+    if script.rate_arguments is None:
+        return None
+    rates = script.rate_arguments.scale(option.max_steps, round_rate(option.settings["lr"]))
+    return plan_trainer_command(script, option.workers, option.global_batch, rates)
 
 
 def describe_length(script: StudiedScript) -> str:

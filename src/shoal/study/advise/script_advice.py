@@ -18,6 +18,7 @@ from shoal.study.advise import advice, growing_batch, short_runs
 from shoal.study.advise.growing_batch import GrowingOption
 from shoal.study.advise.script_options import COOLDOWN_SHARE, OptionTable, ScriptOption
 from shoal.study.advise.script_runs import ScriptMeasurement
+from shoal.study.advise.trainer_command import TrainerCommand, plan_trainer_command
 
 _LOOP = re.compile(rb"^\s*for .*\.(?:epochs|steps)\(", re.MULTILINE)
 
@@ -27,15 +28,22 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     table, growing = measured.table, measured.growing
     options = table.list_options()
     chosen = table.choose()
-    command = _write_command(measured, chosen, directory)
+    trainer = _plan_arguments(measured, chosen)
+    has_flags = trainer is not None and trainer.are_flags
+    command = (
+        trainer.command if trainer and has_flags else _write_command(measured, chosen, directory)
+    )
     answer = write_answer(table, replaces_growth=measured.replaces_growth)
-    warnings = _list_warnings(measured, chosen)
+    warnings = _list_warnings(measured, chosen, has_flags=has_flags)
     notes = _list_notes(measured, chosen)
+    if trainer and not has_flags:
+        notes.insert(0, trainer.describe())
     document = {
         "headline": " ".join(" ".join(answer).split()),
         "workers": chosen.workers,
         "local_batch": table.local_batch,
         "metric": measured.metric,
+        "larger_is_better": measured.is_larger_better,
         "final_loss": measured.final_loss,
         "trainings": measured.trainings,
         "total_trainings": measured.total_trainings,
@@ -47,6 +55,7 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
         "warnings": warnings,
         "notes": notes,
         "command": command,
+        "trainer_arguments": trainer and trainer.arguments,
     }
     if growing:
         growing_command = _write_command(measured, growing, directory)
@@ -74,16 +83,29 @@ def _changes_training(measured: ScriptMeasurement, option: ScriptOption) -> bool
     return (option.global_batch, option.max_steps) != (own.global_batch, own.steps)
 
 
+def _find_schedule(measured: ScriptMeasurement, option: ScriptOption) -> RecordedSchedule:
+    """Return the one that the shortened runs had, or that of the script's own run for that."""
+    planned = measured.planned_schedule if _changes_training(measured, option) else None
+    return RecordedSchedule.from_dict(planned or measured.own.schedule)
+
+
 def _needs_cooldown(measured: ScriptMeasurement, option: ScriptOption) -> bool:
-    recorded = RecordedSchedule.from_dict(measured.own.schedule)
-    return _changes_training(measured, option) and not recorded.decays
+    return _changes_training(measured, option) and not _find_schedule(measured, option).decays
+
+
+def _plan_arguments(measured: ScriptMeasurement, option: ScriptOption) -> TrainerCommand | None:
+    if (own := measured.script.rate_arguments) is None:
+        return None
+    rates = {}
+    if _changes_training(measured, option):
+        rates = own.scale(option.max_steps, option.lr_factor, COOLDOWN_SHARE)
+    return plan_trainer_command(measured.script, option.workers, option.global_batch, rates)
 
 
 def _write_command(measured: ScriptMeasurement, option: ScriptOption, directory: Path) -> str:
     """Return the option's command, and keep its schedule in ``directory``."""
     script = measured.script
-    recorded = RecordedSchedule.from_dict(measured.own.schedule)
-    schedule = replace(recorded, default_lrs=measured.default_lrs)
+    schedule = replace(_find_schedule(measured, option), default_lrs=measured.default_lrs)
     if _needs_cooldown(measured, option):
         schedule = schedule.with_cooldown(COOLDOWN_SHARE)
     words = ["--workers", option.workers, "--global-batch", option.global_batch]
@@ -101,8 +123,12 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
     timing = "measured on one worker"
     if local_batch != own.global_batch:
         timing = f"scaled from one worker's step of {own.global_batch}"
+    aim = "score" if measured.is_larger_better else "loss"
+    judge = f"The loss is {measured.loss_name}"
+    if measured.is_larger_better:
+        judge = f"The runs are judged by {measured.loss_name}, for which higher is better"
     notes = [
-        f"The loss is {measured.loss_name}. The script ends at {measured.final_loss:.4g}, after "
+        f"{judge}. The script ends at {measured.final_loss:.4g}, after "
         f"{own.steps:,} steps at global batch {own.global_batch}.",
         f"Times are modeled from {advice.format_number(seconds)} s per step of {local_batch} samples, "
         f"{'as given' if table.settings.step_seconds else timing}, and "
@@ -119,7 +145,7 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
     if _changes_training(measured, chosen):
         notes.append(
             f"The command's steps include a margin over the predicted {chosen.steps.value:,.0f}. It "
-            f"can still miss the loss, so compare its result with {measured.final_loss:.4g}."
+            f"can still miss the {aim}, so compare its result with {measured.final_loss:.4g}."
         )
     if step_time.communication_seconds(2) > step_time.compute_seconds:
         notes.append(
@@ -130,6 +156,10 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
     if measured.replaces_growth:
         notes.append(
             "The script's batch grows. Its loss is from a run with a constant batch instead."
+        )
+    if table.settings.offers_growth and measured.is_trainer and measured.growing:
+        notes.append(
+            "A trainer's batch grows only under `shoal run`, so advice trains no such run."
         )
     if table.settings.offers_growth and not measured.growing:
         notes.append(
@@ -169,7 +199,9 @@ def write_answer(table: OptionTable, *, replaces_growth: bool = False) -> list[s
     return [f"Your script: {own}.", f"No command beats it {aim}. This one trains it {manner}."]
 
 
-def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
+def _list_warnings(
+    measured: ScriptMeasurement, chosen: ScriptOption, *, has_flags: bool
+) -> list[str]:
     estimate = measured.table.estimate
     source = measured.script.command.find_file().read_bytes()
     limited = " and ".join(map(str, estimate.limited_searches))
@@ -194,9 +226,11 @@ def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[st
     }
     texts = [text for text, applies in warnings.items() if applies]
     if 0 < measured.gpus < chosen.workers:
+        # The trainer's own arguments are per worker.
+        fewer = f"--workers {measured.gpus}" + f" --global-batch {chosen.global_batch}" * has_flags
         texts.append(
             f"Each of the command's {chosen.workers} workers needs its own GPU, and this machine has "
-            f"{measured.gpus}. With --workers {measured.gpus} it trains the same batches here, more "
+            f"{measured.gpus}. With {fewer} it trains the same batches here, more "
             f"slowly. For advice within this machine, pass --max-workers {measured.gpus}."
         )
     run = estimate.find_near_divergence(chosen.global_batch, chosen.lr_factor, measured.first_loss)
@@ -204,7 +238,7 @@ def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[st
         texts.append(
             f"A run at global batch {run.global_batch} diverged at lr factor {run.rate:.3g}, so the "
             f"command's {chosen.lr_factor:g} may diverge with another seed. If it does, halve "
-            "--lr-factor or clip the gradients."
+            f"{'--learning_rate' if has_flags else '--lr-factor'} or clip the gradients."
         )
     return texts
 

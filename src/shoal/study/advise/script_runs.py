@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from shoal.errors import ResumableStop, UsageError
 from shoal.report.run import find_run
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise import growing_batch, short_runs
-from shoal.study.advise.earlier_run import convert_run, read_run
+from shoal.study.advise.earlier_run import convert_run, is_trainer_run, read_run
 from shoal.study.advise.growing_batch import GrowingOption
 from shoal.study.advise.loss_surface import Observation
 from shoal.study.advise.script_options import AdviceSettings, OptionTable
@@ -42,14 +42,22 @@ _PROGRESS_SECONDS = 30
 _TRAINING_LOSS = "the mean training loss of the last tenth of the steps"
 
 
+class _Metric(NamedTuple):
+    """What judges a run. If larger values are better, the loss of the predictions is their negative."""
+
+    name: str
+    is_larger_better: bool = False
+
+
 @dataclass(frozen=True, kw_only=True)
 class ScriptMeasurement:
     """The script's ``own`` run, and what the shortened runs say about it.
 
     Attributes:
         metric: The name of the loss that was compared, or None for the training loss.
+        is_larger_better: Whether that is a score such as an accuracy instead.
         first_loss: The training loss of the script's first step.
-        final_loss: The loss of ``own`` that the predictions aim at.
+        final_loss: The loss or score of ``own`` that the predictions aim at.
         trainings: The samples of the shortened runs over those of ``own``.
         total_trainings: Also counts the steps that inspect the script, and ``own`` if it was trained.
         announced_trainings: The limit on ``total_trainings``. Only the runs of earlier calls exceed it.
@@ -57,11 +65,14 @@ class ScriptMeasurement:
         earlier: The finished run that took the place of the script's own training, if any.
         replaces_growth: Whether the script's batch grows, and ``own`` had its final one throughout.
         gpus: This machine's, or 0 if the script does not train on one.
+        is_trainer: Whether a Hugging Face or Lightning trainer runs the script's loop.
+        planned_schedule: The whole schedule of ``script.rate_arguments``, also if ``own`` stopped early.
     """
 
     script: StudiedScript
     own: WholeRun
     metric: str | None
+    is_larger_better: bool
     first_loss: float
     final_loss: float
     trainings: float
@@ -73,6 +84,8 @@ class ScriptMeasurement:
     earlier: Path | None
     replaces_growth: bool
     gpus: int
+    is_trainer: bool
+    planned_schedule: dict[str, Any] | None
 
     @property
     def loss_name(self) -> str:
@@ -100,7 +113,8 @@ def measure_script(
     """Train the script and its shortened runs. Those that ``directory`` has are not repeated.
 
     Args:
-        metric: A loss that the script reports. By default ``val/loss``, or else the training loss.
+        metric: A loss that the script reports. By default the metric by which its trainer chooses the
+            best model, or ``val/loss``, or else the training loss.
         run: A finished run that takes the place of the script's own training.
         max_trainings: A limit on all samples, in units of the script's own run. The default
             depends on the largest batch that the settings allow.
@@ -111,6 +125,11 @@ def measure_script(
     """
     settings = settings or AdviceSettings()
     _check_unused(directory)
+    if run and is_trainer_run(find_run(run)):
+        log(
+            f"{run} is a trainer's run, which records no losses or rates. So the script trains again."
+        )
+        run = None
     earlier, values = read_run(find_run(run), command) if run else (None, {})
     own_cost = 0 if earlier else 1
     least = own_cost + short_runs.SMALLEST_LIMIT
@@ -119,7 +138,6 @@ def measure_script(
             f"--max-trainings must be at least {least:g}, got {max_trainings:g}."
             + " An earlier --run of the script saves one." * own_cost
         )
-    name = name_metric(metric or "loss", "evaluate")
     clock = _Clock(max_seconds, log)
     with undoing_writes(Path.cwd()), closing(TrialServer()) as server:
         script, facts = inspect_script(server, command, max_steps)
@@ -128,6 +146,10 @@ def measure_script(
             log(f"The batch of {script.path} grows to {final_batch}. The advice keeps it constant.")
             script, facts = inspect_script(server, command, max_steps, final_batch)
             first_samples += final_batch
+        if max_steps:  # The arguments plan the schedule for the script's own length.
+            script = replace(script, rate_arguments=None)
+        judge = _choose_metric(metric, facts.get("best_metric"))
+        name, is_trainer = judge.name, "trainer" in facts
         batch = int(earlier.global_batch[0]) if earlier else facts["global_batch"]
         steps = len(earlier) if earlier else max_steps or facts["steps"]
         _check_size(script, batch, steps)
@@ -161,8 +183,10 @@ def measure_script(
         while True:
             if own.value is None:
                 _explain_training_loss(script, own, name, metric, log)
-            final_loss = _read_loss(own, own)
-            log(f"The script's own run ends at a loss of {final_loss:.4g}.")
+            final_loss = _read_value(own, own)
+            is_larger_better = judge.is_larger_better and own.value is not None
+            score = name if is_larger_better else None
+            log(f"The script's own run ends at {_describe_value(final_loss, score)}.")
             if not earlier:
                 seconds = (limit - own_cost) * own.steps * own.step_seconds
                 log(
@@ -178,10 +202,11 @@ def measure_script(
                 log,
                 communication=communication,
                 own_workers=own_workers,
+                score=score,
             )
             try:
                 table = shortened.measure_constant_batches()
-                growing = shortened.offer_growing_batch(table)
+                growing = shortened.offer_growing_batch(table, can_train=not is_trainer)
                 break
             except _MissingValueError:
                 own = replace(own, value=None)
@@ -189,6 +214,7 @@ def measure_script(
         script=script,
         own=own,
         metric=None if own.value is None else name,
+        is_larger_better=is_larger_better,
         first_loss=facts["first_loss"] or 0.0,
         final_loss=final_loss,
         trainings=(budget.spent_samples - first_samples) / own.samples,
@@ -200,11 +226,26 @@ def measure_script(
         earlier=run,
         replaces_growth=bool(final_batch),
         gpus=facts["gpus"],
+        is_trainer=is_trainer,
+        planned_schedule=facts["planned_schedule"] if script.rate_arguments else None,
     )
 
 
+def _choose_metric(given: str | None, best: tuple[str, bool] | None) -> _Metric:
+    """``best`` is the trainer's own name of its best model's metric, and whether larger is better."""
+    if best is not None:
+        own = _Metric(name_metric(best[0]), best[1])
+        if given is None or own.name in (name_metric(given), name_metric(given, "evaluate")):
+            return own
+    return _Metric(name_metric(given or "loss", "evaluate"))
+
+
 class _ShortenedRuns:
-    """Trains runs that are compared with the ``own`` one, and counts their samples."""
+    """Trains runs that are compared with the ``own`` one, and counts their samples.
+
+    Args:
+        score: The name of the compared metric, if larger values of it are better.
+    """
 
     def __init__(
         self,
@@ -217,6 +258,7 @@ class _ShortenedRuns:
         *,
         communication: StepTime,
         own_workers: int,
+        score: str | None,
     ) -> None:
         self._runs = runs
         self._own = own
@@ -226,6 +268,7 @@ class _ShortenedRuns:
         self._log = log
         self._communication = communication
         self._own_workers = own_workers
+        self._score = score
         self._max_batch = settings.find_max_batch(runs.script, own.global_batch)
         self._step_seconds: list[float] = []
         self._legacy_runs = _find_legacy_runs(runs, own)
@@ -235,20 +278,25 @@ class _ShortenedRuns:
         own = self._own
         estimate = short_runs.estimate_scaling(
             self.train,
-            Observation(own.global_batch, own.steps, 1.0, _read_loss(own, own)),
+            Observation(own.global_batch, own.steps, 1.0, self._to_loss(_read_value(own, own))),
             self._budget,
             max_batch=self._max_batch,
             largest_wins=lambda estimate: self._tabulate(estimate).largest_wins(),
             epoch_samples=self._runs.script.samples,
             stored=_list_settings(self._runs.list_stored(own)),
             first_runs=_list_settings(self._legacy_runs),
+            describe_loss=lambda loss: _describe_value(self._to_loss(loss), self._score),
         )
         return self._tabulate(estimate)
 
-    def offer_growing_batch(self, table: OptionTable) -> GrowingOption | None:
+    def _to_loss(self, value: float) -> float:
+        """Negate a score, or undo that. A run that has diverged has inf in both forms."""
+        return -value if self._score and math.isfinite(value) else value
+
+    def offer_growing_batch(self, table: OptionTable, *, can_train: bool) -> GrowingOption | None:
         """Count the stored runs with a growing batch, and train another only on request."""
         self._budget.spent_samples += sum(run.samples for run in self._stored_growing)
-        spare = self._budget.count_left() if self._settings.offers_growth else 0
+        spare = self._budget.count_left() if self._settings.offers_growth and can_train else 0
         stored = _list_settings(self._stored_growing)
         return growing_batch.offer(table, self._runs.script.local_batch, self.train, spare, stored)
 
@@ -256,15 +304,15 @@ class _ShortenedRuns:
         run = self._runs.train(self._own, batch, steps, rate, batch_growth=growth)
         if run not in self._stored_growing:
             self._budget.spent_samples += run.samples
-        loss = _read_loss(run, self._own)
-        if batch == self._own.global_batch and not growth and math.isfinite(loss):
+        value = _read_value(run, self._own)
+        if batch == self._own.global_batch and not growth and math.isfinite(value):
             self._step_seconds.append(run.step_seconds)
         spent = self._own_cost + self._budget.spent_samples / self._own.samples
         self._log(
             f"Global batch {'growing to ' if growth else ''}{batch}, {steps:,} steps, lr factor "
-            f"{rate:.3g}: loss {loss:.4g} ({spent:.2f} trainings so far)"
+            f"{rate:.3g}: {self._score or 'loss'} {value:.4g} ({spent:.2f} trainings so far)"
         )
-        return loss
+        return self._to_loss(value)
 
     def _tabulate(self, estimate: ScalingEstimate) -> OptionTable:
         settings, script, own_batch = self._settings, self._runs.script, self._own.global_batch
@@ -281,8 +329,12 @@ class _ShortenedRuns:
         )
 
 
-def _read_loss(run: WholeRun, own: WholeRun) -> float:
-    """Return the loss by which ``run`` is compared with the script's ``own``."""
+def _describe_value(value: float, score: str | None) -> str:
+    return f"{score} {value:.4g}" if score else f"a loss of {value:.4g}"
+
+
+def _read_value(run: WholeRun, own: WholeRun) -> float:
+    """Return the loss or score by which ``run`` is compared with the script's ``own``."""
     if own.value is None:
         return run.train_loss
     if run.value is None:

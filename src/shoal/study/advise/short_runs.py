@@ -173,6 +173,7 @@ def estimate_scaling(
     epoch_samples: int | None = None,
     stored: Sequence[RunSettings] = (),
     first_runs: Sequence[RunSettings] = (),
+    describe_loss: Callable[[float], str] = "a loss of {:.4g}".format,
 ) -> ScalingEstimate:
     """Measure at growing batches until a smaller one wins, or ``max_batch`` or the budget is reached.
 
@@ -182,6 +183,7 @@ def estimate_scaling(
         epoch_samples: The size of the data, if it is known.
         stored: The runs whose results ``train`` already has, the oldest first.
         first_runs: Stored runs that take the place of steps 1 and 2.
+        describe_loss: Shows a loss in a message.
 
     Raises:
         InconclusiveStudyError: More samples did not lower the loss, or all runs of step 1 or 2 diverged.
@@ -191,7 +193,7 @@ def estimate_scaling(
     if first_runs:
         runs.load_first_table(first_runs)
     else:
-        runs.measure_first_table(max_batch)
+        runs.measure_first_table(max_batch, describe_loss)
     largest_batch = FIRST_TABLE * own.global_batch
     searched_batch = LARGE * own.global_batch
     while True:
@@ -285,21 +287,23 @@ class _Measurements:
         if min(losses, key=losses.__getitem__) in (min(losses), max(losses)):
             self._open_searches.append(batch)
 
-    def measure_first_table(self, max_batch: int) -> None:
+    def measure_first_table(self, max_batch: int, describe_loss: Callable[[float], str]) -> None:
         batch, steps, _, final_loss = self._own
         kept_samples = _KEPT_TRAININGS * self._budget.own_samples
         rate, short_loss = self._search_rate(batch, round(SHORT * steps), 2.0, kept_samples)
         if short_loss == math.inf:
             self._stop_without_result(batch)
         if short_loss <= final_loss:  # Either the script's rate is poor, or samples do not help.
-            self._check_loss_falls(rate, short_loss)
+            self._check_loss_falls(rate, short_loss, describe_loss)
         if not self.search_near_goal(LARGE * batch, FIRST_TRAININGS):
             self._stop_without_result(LARGE * batch)
         for times in _FIRST_GOAL_RUNS:
             if times <= LARGE or times * batch <= max_batch:
                 self.train_to_goal(times * batch, FIRST_TRAININGS)
 
-    def _check_loss_falls(self, short_rate: float, short_loss: float) -> None:
+    def _check_loss_falls(
+        self, short_rate: float, short_loss: float, describe_loss: Callable[[float], str]
+    ) -> None:
         batch, steps = self._own.global_batch, self._own.steps // 2
         run = RunSettings(batch, steps, round_rate(short_rate / 2))
         if not self._can_afford(run):
@@ -310,8 +314,8 @@ class _Measurements:
         long_loss = self._run(*run)
         if not long_loss < short_loss:
             raise InconclusiveStudyError(
-                f"Half of the training ends at a loss of {long_loss:.4g} and an eighth at "
-                f"{short_loss:.4g}, so the loss does not tell how far a run has come. The script may "
+                f"Half of the training ends at {describe_loss(long_loss)} and an eighth at "
+                f"{describe_loss(short_loss)}, so that does not tell how far a run has come. The script may "
                 "overfit or have converged. Give it fewer steps or more data, or choose another --metric."
             )
 

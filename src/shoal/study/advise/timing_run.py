@@ -18,6 +18,7 @@ from shoal._support.limits import available_cpus
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import ShoalError, UsageError
 from shoal.report.run import find_run, load_run
+from shoal.study.advise.earlier_run import is_trainer_run
 from shoal.study.advise.recipe import describe_training
 from shoal.study.advise.step_time import StepTime, parse_link, summarize_steps
 from shoal.study.advise.steps import StepsPredictor
@@ -101,6 +102,11 @@ def model_step_time(
     """Return the local batch, the step time and its assumptions. ``source`` is that of ``seconds``."""
 
     if run is not None:
+        if is_trainer_run(find_run(run)):
+            raise UsageError(
+                f"{run} is a trainer's run, which does not record the times of its steps. Omit --run, "
+                "or replace it with --step-seconds and --local-batch."
+            )
         steps = load_run(find_run(run)).steps
         usual, measured = summarize_steps(steps.seconds, steps.workers, steps.global_batch)
         if seconds or local_batch not in (None, usual) or (link and len(measured) > 1):

@@ -54,6 +54,7 @@ class ScriptTrial:
             start_seed=seed,
             overrides=replace(overrides, seed=seed, is_trial=True),
             metric=goal.metric,
+            rate_arguments=script.rate_arguments,
         )
         self._schedule_steps = script.count_schedule_steps(global_batch)
         self._process: TrialProcess | None = None

@@ -89,6 +89,7 @@ def inspect_script(
         is_module=command.is_module,
         adapt=command.adapt,
         files=tuple(facts["files"]),
+        rate_arguments=facts.get("rate_arguments"),
         max_steps=max_steps or _LENGTH_FACTOR * facts["steps"],
         **{key: facts[key] for key in ("samples", "local_batch", "micro_batch", "gradient_bytes")},
     )
@@ -123,6 +124,12 @@ class Pilot:
         rows = read(journal) if journal.exists() else []
         self._results = {row["key"]: row for row in rows}
 
+    def take_schedule(self, schedule: Mapping[str, Any], steps: int) -> None:
+        """Give trials this whole ``RecordedSchedule``, which the script has over its own ``steps``."""
+        self.script = replace(self.script, schedule=json.dumps(schedule))
+        if not RecordedSchedule.from_dict(schedule).is_constant:
+            self._own_steps = steps
+
     def record_schedule(self, goal: Goal, global_batch: int, steps: int | None) -> None:
         """Train the script once for its own ``steps``, so that trials can have its whole schedule."""
         script = self.script
@@ -138,9 +145,8 @@ class Pilot:
                 f"spans {script.max_steps:,} steps in every trial."
             )
             return
-        self.script = replace(script, schedule=json.dumps(own.schedule))
-        if not RecordedSchedule.from_dict(own.schedule).is_constant:
-            self._own_steps = own.steps
+        assert own.schedule is not None
+        self.take_schedule(own.schedule, own.steps)
 
     def design(self, goals: Sequence[Goal], global_batch: int) -> StudySpec:
         """Tune the learning rate at batch sizes a factor of 4 apart, until they span the curve.
@@ -388,7 +394,10 @@ def prepare_study(
     with closing(start_server(torch.device(device))) as server:
         script, facts = inspect_script(server, command, max_steps)
         pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)
-        pilot.record_schedule(goals[0], facts["global_batch"], facts["steps"])
+        if script.rate_arguments is not None:
+            pilot.take_schedule(facts["planned_schedule"], facts["steps"])
+        else:
+            pilot.record_schedule(goals[0], facts["global_batch"], facts["steps"])
         return _set_trials(pilot.design(goals, facts["global_batch"]), trials)
 
 

@@ -31,6 +31,7 @@ from shoal.frameworks.command import RunCommand, build_variables
 from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.scaling.recorded import Settings
 from shoal.study.studied_script import ScriptCommand
+from shoal.study.trainer_arguments import RateArguments
 
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
 _RUN_VARIABLES = (
@@ -79,6 +80,8 @@ class TrialRequest:
         validates_at: Where the script's own run reported the metric. A trial that cannot evaluate on
             request shows the script this position, so that it need not train on until it gets there.
         waiting_batch: The global batch of the steps that a command's ``patience`` allows.
+        rate_arguments: A Hugging Face trainer's. They are scaled to the overrides' length and factor, and
+            take the place of their schedule.
     """
 
     command: ScriptCommand
@@ -89,6 +92,7 @@ class TrialRequest:
     record_every: int = 0
     validates_at: LoopPosition | None = None
     waiting_batch: int | None = None
+    rate_arguments: RateArguments | None = None
 
 
 class Command(NamedTuple):
@@ -121,7 +125,7 @@ class TrialReport:
         settings: The optimizer's in the recorded steps, which count from 0.
         trained_bytes: The size of the parameters that are not frozen.
         has_ended: Whether the script's loop is over.
-        refusal: Why ``--adapt`` cannot train the script, if it cannot.
+        refusal: Why a trainer's script cannot run as a trial, if it cannot.
     """
 
     loss: float

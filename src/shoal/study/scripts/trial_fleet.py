@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import math
 import os
-import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -22,7 +20,7 @@ from shoal.errors import UsageError
 from shoal.fleet.batches.source import BatchSource
 from shoal.fleet.checkpoint.base_weights import fill_base_weights
 from shoal.fleet.evaluation.trackers import to_scalars
-from shoal.fleet.fleet import NO_OBJECT, Fleet
+from shoal.fleet.fleet import Fleet
 from shoal.fleet.optim.combined import split
 from shoal.fleet.overrides.run_overrides import extend_one_cycle
 from shoal.fleet.state.unpickler import load_torch_file
@@ -33,6 +31,7 @@ from shoal.fleet.step.plan import Batching
 from shoal.fleet.training_step import TrainingStep
 from shoal.scaling.recorded import Settings, list_default_lrs, read_settings
 from shoal.scaling.schedules import linear_decay
+from shoal.study.scripts import trial_facts
 from shoal.study.scripts.process import (
     BranchStart,
     Command,
@@ -43,7 +42,6 @@ from shoal.study.scripts.process import (
 
 Evaluate = Callable[[], Mapping[str, float]]
 
-_DIVERGED_FACTOR = 10
 _TRIAL = Patch(
     "The class that `shoal.init` creates, and an optimizer hook",
     active="In the trials of studies, probes and `shoal advise`",
@@ -93,7 +91,7 @@ class _GoalMetric:
 
     step: int = -1
     first: LoopPosition | None = None
-    repeat: Callable[[], Mapping[str, float] | None] | None = None
+    repeat: Evaluate | None = None
     unverified: _Evaluation | None = None
     has_tried_repeat: bool = False
     is_ambiguous: bool = False
@@ -105,8 +103,7 @@ class TrialFleet(Fleet):
     A script evaluates too rarely to locate the goal, so its call of :meth:`evaluate` is repeated on
     request. A repetition counts only if it has once given the script's own value at the same step, and
     as long as the script evaluates the weights that it trains. Otherwise the script prepares its
-    evaluations, for example by swapping in averaged weights. Lightning and Hugging Face trainers
-    validate on request by themselves.
+    evaluations, for example by swapping in averaged weights.
 
     To see that call early, the fleet interrupts the first loop over :meth:`batches` after one step. As
     after a resume, the epoch's body then runs again with the remaining batches, and what the script did
@@ -140,7 +137,6 @@ class TrialFleet(Fleet):
         TrialFleet.instance = self
         self._has_reported = False
         self._resumed_at = 0.0
-        self._trainer: Any = None
         self._unreported = _Unreported()
         self._goal_metric = _GoalMetric()
         self._first_loss: float | None = None
@@ -189,20 +185,8 @@ class TrialFleet(Fleet):
                 self._goal_metric.first = LoopPosition(self._trained_steps, epoch)
 
     def has_diverged(self) -> bool:
-        """Whether the weights are not finite, or the last loss is over ten times the first."""
         last = self._session.steps.last
-        limit = _DIVERGED_FACTOR * abs(self._first_loss or math.inf)
-        is_finite = all(map(math.isfinite, self._measure_weights()))
-        return not is_finite or (last is not None and last.loss > limit)
-
-    def _measure_weights(self) -> list[float]:
-        weights = [p.detach() for p in self._model.parameters() if p.is_floating_point()]
-        return [float(torch.linalg.vector_norm(p, dtype=torch.float64)) for p in weights]
-
-    def register(self, name: str, obj: Any = NO_OBJECT, **options: Any) -> Any:
-        if name == "trainer":  # an adapter's TrainerRun
-            self._trainer = getattr(obj, "framework_trainer", None)
-        return super().register(name, obj, **options)
+        return trial_facts.has_diverged(self._model, self._first_loss, last and last.loss)
 
     def stop(self) -> None:
         """Early stopping ends only the script's own run."""
@@ -277,7 +261,7 @@ class TrialFleet(Fleet):
         if (value := values.get(self._request.metric or "")) is not None:
             if self._goal_metric.unverified is not None and math.isfinite(value):
                 self._goal_metric.is_ambiguous |= value != self._goal_metric.unverified.value
-            norms = self._measure_weights()
+            norms = trial_facts.measure_weights(self._model)
             self._goal_metric.unverified = _Evaluation(lambda: select_numbers(call()), value, norms)
         return scores
 
@@ -334,7 +318,7 @@ class TrialFleet(Fleet):
         return restore
 
     def _verify(self, own: _Evaluation) -> None:
-        if own.norms != self._measure_weights() and self._trainer is None:
+        if own.norms != trial_facts.measure_weights(self._model):
             self._goal_metric.repeat = None
         elif not self._goal_metric.has_tried_repeat:
             value = own.repeat()[self._request.metric or ""]
@@ -357,9 +341,6 @@ class TrialFleet(Fleet):
         return is_needed and is_over and not is_last
 
     def _begin(self) -> None:
-        if self._trainer is not None:
-            stops_early = bool(self._request.record_every)
-            self._goal_metric.repeat = prepare_trainer(self._trainer, stops_early=stops_early)
         if self._request.record_every:
             first = split(self._session.executor.optimizer)[0]
             _TRIAL.track(first.register_step_pre_hook(self._record_settings).remove)
@@ -378,10 +359,8 @@ class TrialFleet(Fleet):
         self, source: BatchSource, command: Command, *, has_ended: bool = False
     ) -> TrialReport:
         seconds = time.perf_counter() - self._resumed_at
-        # A trainer's early stopping would count a further validation in the script's own run.
-        would_interfere = self._trainer is not None and self._request.record_every and not has_ended
-        if command.evaluate and self._goal_metric.repeat is not None and not would_interfere:
-            self._note_values(self._goal_metric.repeat() or {})  # A trainer logs them instead.
+        if command.evaluate and self._goal_metric.repeat is not None:
+            self._note_values(self._goal_metric.repeat())
         if command.save is not None:
             torch.save(self._session.worker_state.snapshot()["model"], command.save)
         losses = self._unreported.losses
@@ -398,7 +377,7 @@ class TrialFleet(Fleet):
             metric_step=self._goal_metric.step,
             validates_at=self._goal_metric.first,
             settings=self._unreported.settings,
-            trained_bytes=sum(p.nbytes for p in self._model.parameters() if p.requires_grad),
+            trained_bytes=trial_facts.count_trained_bytes(self._model),
             has_ended=has_ended,
         )
         self._has_reported = True
@@ -417,8 +396,7 @@ class TrialFleet(Fleet):
             steps := source.limit_steps or -(-(source.length or 0) // batch)
         ):
             lengths.append(session.length.max_epochs * steps)
-        libraries, files = _list_modules(self._request.command.directory)
-        parameters = [p for p in self._model.parameters() if p.requires_grad]
+        directory = self._request.command.directory
         return {
             "global_batch": batch,
             "grows_to": session.length.growth.policy.samples if session.length.growth else None,
@@ -426,16 +404,11 @@ class TrialFleet(Fleet):
             "micro_batch": source.batching.micro_batch,
             "samples": source.length,
             "steps": min(filter(None, lengths), default=None),
-            "gradient_bytes": sum(p.nbytes for p in parameters),
-            "largest_tensor_bytes": max((p.nbytes for p in parameters), default=0),
-            "gpus": torch.cuda.device_count() if any(p.is_cuda for p in parameters) else 0,
             "base_lrs": session.executor.rates.base,
             "default_lrs": list_default_lrs(split(session.executor.optimizer)),
             "first_loss": self._first_loss,
             "cycles_momentum": "max_momentum" in session.executor.optimizer.param_groups[0],
-            "files": files,
-            "libraries": libraries,
-            "environment": {k: v for k, v in os.environ.items() if self._environment.get(k) != v},
+            **trial_facts.describe_process(self._model, directory, self._environment),
         }
 
     def _load_branch(self, branch: BranchStart) -> None:
@@ -480,73 +453,3 @@ def _set_batch(source: BatchSource, global_batch: int) -> None:
         local_batch=source.batching.local_batch,
         micro_batch=source.batching.micro_batch,
     )
-
-
-def _list_modules(directory: Path) -> tuple[list[str], list[str]]:
-    """Return the names of the imported libraries, and the files of the user's own modules."""
-    libraries: list[str] = []
-    files: set[str] = set()
-    roots = tuple(
-        f"{root}{os.sep}" for root in (Path(os.__file__).parent, Path(__file__).parents[2])
-    )
-    for name, module in list(sys.modules.items()):
-        # Lazy modules import something for any attribute that they lack.
-        file = getattr(module, "__dict__", {}).get("__file__")
-        if not isinstance(file, str) or name.rpartition(".")[2] == "__main__":
-            continue
-        if file.startswith(roots) or f"-packages{os.sep}" in file:
-            libraries.append(name)
-        elif file.startswith(f"{directory}{os.sep}") and file.endswith(".py"):
-            files.add(os.path.relpath(file, directory))
-    return libraries, sorted(files)
-
-
-# W&B is turned off by its environment variable, and the others write files that are restored.
-_LOCAL_LOGGERS = {"CSVLogger", "TensorBoardLogger", "WandbLogger"}
-
-
-def prepare_trainer(trainer: Any, *, stops_early: bool) -> Callable[[], None] | None:
-    """Turn off checkpoints, trackers and, if asked, early stopping. Return a function that validates.
-
-    The adapter passes a validation's results to ``fleet.log``.
-    """
-    prepare = _prepare_lightning if hasattr(trainer, "fit_loop") else _prepare_hugging_face
-    return prepare(trainer, stops_early)
-
-
-def _prepare_lightning(trainer: Any, stops_early: bool) -> Callable[[], None] | None:
-    from shoal.integrations.lightning.package import Trainer
-
-    unwanted = trainer.checkpoint_callbacks + (
-        [] if stops_early else trainer.early_stopping_callbacks
-    )
-    trainer.callbacks = [c for c in trainer.callbacks if c not in unwanted]
-    if trainer.progress_bar_callback is not None:
-        trainer.progress_bar_callback.disable()
-    package = Trainer.__module__.partition(".trainer")[0]
-    dummy = sys.modules[f"{package}.loggers.logger"].DummyLogger
-    local = [getattr(sys.modules[f"{package}.loggers"], name) for name in _LOCAL_LOGGERS]
-    trainer.loggers = [logger if type(logger) in local else dummy() for logger in trainer.loggers]
-
-    def validate() -> None:
-        trainer.validating = True
-        trainer.fit_loop.epoch_loop.val_loop.run()
-        trainer.training = True
-
-    return validate if trainer.enable_validation else None
-
-
-def _prepare_hugging_face(trainer: Any, stops_early: bool) -> Callable[[], None] | None:
-    arguments = trainer.args
-    arguments.save_strategy = type(arguments.save_strategy)("no")
-    library = sys.modules["transformers.trainer_callback"]
-    unwanted = [library.ProgressCallback, *([] if stops_early else [library.EarlyStoppingCallback])]
-    for callback in list(trainer.callback_handler.callbacks):
-        is_tracker = type(callback).__module__.startswith("transformers.integrations")
-        if is_tracker or type(callback) in unwanted:
-            trainer.remove_callback(callback)
-
-    def validate() -> None:
-        trainer._evaluate(None, trainer._ignored_keys, skip_scheduler=True)
-
-    return None if trainer.eval_dataset is None else validate

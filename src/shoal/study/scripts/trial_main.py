@@ -21,7 +21,6 @@ from shoal._support.processes import die_with_parent, release_descriptors
 from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.errors import DivergedError, ShoalError, UsageError
-from shoal.integrations import adapt
 from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.server import serve
 from shoal.launcher.worker.adapt_guard import require_adapter
@@ -29,6 +28,7 @@ from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.worker_main import (
     after_import,
     hide_ranks_from_accelerate,
+    patch_training_arguments,
     run_as_main,
 )
 from shoal.study.scripts.originals import (
@@ -37,8 +37,10 @@ from shoal.study.scripts.originals import (
     TRAINED_FILES,
 )
 from shoal.study.scripts.process import TrialReport, TrialRequest
+from shoal.study.scripts.trainers import watch_trainers
 
 if TYPE_CHECKING:
+    from shoal.study.scripts.trainers.trial import TrainerTrial
     from shoal.study.scripts.trial_fleet import TrialFleet
 
 _LOADERS = (("torch", "load"), ("safetensors.torch", "load_file"))
@@ -96,11 +98,14 @@ class _SharedFileRecorder(FileChangeRecorder):
             super()._keep(path, is_write=is_write)
 
 
-def _find_training_fleet() -> TrialFleet | None:
-    """Return the script's fleet once it has trained. Importing its module would import torch."""
-    module = sys.modules.get("shoal.study.scripts.trial_fleet")
-    fleet = module.TrialFleet.instance if module else None
-    return fleet if fleet is not None and fleet.step_count else None
+def _find_training() -> TrialFleet | TrainerTrial | None:
+    """Return the script's fleet or trainer once it has trained. Importing their modules would import torch."""
+    for path, name in (("trial_fleet", "TrialFleet"), ("trainers.trial", "TrainerTrial")):
+        module = sys.modules.get(f"shoal.study.scripts.{path}")
+        training = getattr(module, name).instance if module else None
+        if training is not None and training.step_count:
+            return training
+    return None
 
 
 def _record_files(request: TrialRequest) -> None:
@@ -111,7 +116,7 @@ def _record_files(request: TrialRequest) -> None:
     trained = originals / TRAINED_FILES
 
     def note_write(path: Path) -> None:
-        if _find_training_fleet() is not None:
+        if _find_training() is not None:
             with trained.open("ab") as file:
                 file.write(os.fsencode(path) + b"\0")
 
@@ -124,7 +129,7 @@ def _record_files(request: TrialRequest) -> None:
             path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
             if (
                 isinstance(path, str | os.PathLike)
-                and _find_training_fleet() is None
+                and _find_training() is None
                 and trained.exists()
                 and os.fsencode(os.path.realpath(path)) in trained.read_bytes().split(b"\0")
             ):
@@ -159,6 +164,7 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
     script = sys.argv[0]
     sys.path[0] = os.getcwd() if command.is_module else os.path.dirname(os.path.abspath(script))
     sys.dont_write_bytecode = True
+    watch_trainers(request, channel)
     environment = dict(os.environ)
 
     def install(module: object) -> None:
@@ -168,6 +174,7 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
 
     after_import("shoal.fleet.init", install)
     after_import("accelerate.state", hide_ranks_from_accelerate)
+    after_import("transformers.training_args", patch_training_arguments)
     _record_files(request)
     seed_generators(request.start_seed)
     try:
@@ -178,14 +185,14 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
         return
     except (ShoalError, SystemExit) as error:
         # Its advice may end in a command, which has to stay whole.
-        if command.adapt and isinstance(error, UsageError) and _find_training_fleet() is None:
+        if command.adapt and isinstance(error, UsageError) and _find_training() is None:
             channel.send(TrialReport(loss=math.nan, refusal=str(error)))
             return
         print(error, file=sys.stderr)
     except BaseException:
         traceback.print_exc()
     # Many scripts exit at a loss that is not finite, and many losses and metrics raise before one.
-    if (fleet := _find_training_fleet()) is not None and fleet.has_diverged():
+    if (training := _find_training()) is not None and training.has_diverged():
         channel.send(TrialReport(loss=math.nan))
 
 
@@ -193,7 +200,6 @@ def main() -> None:
     die_with_parent()
     # An unseeded generator would keep NumPy from being preloaded. Each trial seeds it again.
     after_import("numpy.random", lambda module: module.seed(0))
-    adapt.watch_imports()
     serve(_TrialImports(Path(sys.argv[1])))
     try:
         channel = Connection(os.dup(0))

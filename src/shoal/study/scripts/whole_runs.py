@@ -178,6 +178,7 @@ class WholeRuns:
             record_every=0 if own else -(-steps // _RECORDED_STEPS),
             validates_at=LoopPosition(*own.validates_at) if own and own.validates_at else None,
             waiting_batch=own.global_batch if own else None,
+            rate_arguments=script.rate_arguments if own else None,
         )
         evaluated = {steps} if patience else set[int]()
         if self.averages and (own is None or (patience and own.late_value is not None)):
