@@ -74,6 +74,10 @@ class Model(pl.LightningModule):
         self.norm = nn.BatchNorm1d(width) if is_random else nn.Identity()
         self.dropout = nn.Dropout(0.2 * is_random)
         self.head = nn.Linear(width, 1)
+        if "sharded" in options:
+            self.norm = nn.Sequential(
+                *(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in "ab")
+            )
         if "teacher" in options:
             self.register_buffer("teacher", torch.zeros(width, 4))
         self.mean = MeanMetric()
@@ -260,7 +264,8 @@ if __name__ == "__main__":
         if "copied" in options:
             trainer = copy.deepcopy(trainer)
         trainer.fit(model, val_dataloaders=DataLoader(make_rows(8), 2), ckpt_path=start)
-        torch.save(model.state_dict(), f"out/{name}-{trainer.global_rank}.pt")
+        if "sharded" not in options:
+            torch.save(model.state_dict(), f"out/{name}-{trainer.global_rank}.pt")
         best = None if {"prune", "numpy"} & options else "best"
         scores += trainer.test(model, DataLoader(make_rows(12), 3), best, verbose=False)
         reach("ending", count_steps())

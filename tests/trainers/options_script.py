@@ -4,6 +4,7 @@ The rate falls linearly, to 0 after the last of 18 steps on two workers. The fil
 ``.evaluations`` have a row for each rank, and ``out/logged.json`` has the rates of the framework's own log.
 """
 
+import csv
 import json
 import os
 import sys
@@ -82,7 +83,8 @@ def train_transformers():
         max_steps=18 if options & {"steps", "stream"} else -1,
         max_grad_norm=0,
         logging_steps=1,
-        eval_strategy="epoch",
+        eval_strategy="steps" if "often" in options else "epoch",
+        eval_steps=2,
         save_strategy="no",
         prediction_loss_only=True,
         report_to=[],
@@ -114,23 +116,27 @@ def train_lightning():
 
     model = Model()
     model.layer = layer
-    monitor = pl.callbacks.LearningRateMonitor("step")
     trainer = pl.Trainer(
         accelerator="cpu",
         max_epochs=-1 if "steps" in options else EPOCHS,
         max_steps=18 if "steps" in options else -1,
         accumulate_grad_batches=ACCUMULATION,
         num_sanity_val_steps=0,
+        val_check_interval=4 if "often" in options else 1.0,
         log_every_n_steps=1,
         logger=pl.loggers.CSVLogger("out"),
-        callbacks=[monitor],
+        callbacks=[pl.callbacks.LearningRateMonitor("step")],
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
     )
     globals()["count_steps"] = lambda: trainer.global_step
     trainer.fit(model, DataLoader(range(SAMPLES), BATCH, shuffle=True), DataLoader(range(4), 4))
-    return monitor.lrs["lr-SGD"]
+    if trainer.is_global_zero:
+        with open(f"{trainer.logger.log_dir}/metrics.csv") as file:
+            return list(
+                {row["step"]: float(row["lr-SGD"]) for row in csv.DictReader(file)}.values()
+            )
 
 
 def count_steps():

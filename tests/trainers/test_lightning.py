@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 
 from shoal.check.files.tolerances import is_rounding
 from tests.trainers.job import ScriptJob, list_restarts, list_resumed_steps, read_steps
@@ -198,3 +199,22 @@ def test_an_early_stop_stays_until_the_command_changes(run, tmp_path):
         job.arguments = "tracked", patience
         job.launch()
         assert (job.directory / "steps.json").read_text() == steps
+
+
+@pytest.mark.release_check
+def test_a_sharded_module_has_ddps_result_through_resizes_and_a_crash(run, tmp_path):
+    job = Job(run, tmp_path, "steady sharded")
+    options = ["--replica-size", "2"]
+    plan = "resize=4 0 on_train_batch_end 2", "resize=2 0 on_train_batch_end 7"
+    output = job.launch(*plan, "kill 1 on_train_batch_end 10", options=options)
+    assert list_resumed_steps(output) == [2, 7, 7]
+    job.assert_has_same_steps()
+    paths = (
+        each / "out/only/version_0/checkpoints/last.ckpt" for each in (job.reference, job.directory)
+    )
+    expected, actual = (torch.load(path, weights_only=False) for path in paths)
+    torch.testing.assert_close(actual["state_dict"], expected["state_dict"])
+    torch.testing.assert_close(
+        *(each["optimizer_states"][0]["state"] for each in (actual, expected))
+    )
+    assert "that of a sharded trainer" in job.launch(options=["--replica-size", "1"], exit_code=2)

@@ -42,20 +42,19 @@ def test_the_batch_follows_the_workers_and_the_ramp_continues_through_a_kill(
 
 @pytest.mark.release_check
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_an_interrupted_evaluation_resumes_at_another_batch(run, tmp_path, framework):
-    job = OptionsJob(run, tmp_path, framework)
+@pytest.mark.parametrize(("step", "rest"), [(2, [20, 12]), (6, [])])
+def test_an_interrupted_evaluation_resumes_at_another_batch(run, tmp_path, framework, step, rest):
+    job = OptionsJob(run, tmp_path, framework, "often")
     options = ["--scaling", "square_root", "--max-restarts", "0"]
-    job.launch("kill 1 evaluation 6", options=options, exit_code=1)
+    job.launch(f"kill 1 evaluation {step}", options=options, exit_code=75)
     job.launch(workers="5", options=["--max-restarts", "3"])
     batches = job.list_batches()
-    assert [len(set(batch)) for batch in batches] == [*[8] * 6, *[20, 20, 8] * 2]
+    assert [len(set(batch)) for batch in batches] == [*[8] * step, *rest, *[20, 20, 8] * 2]
     job.assert_trains_each_sample_once_per_epoch()
-    factors = [*[1] * 6, *[math.sqrt(2.5)] * 6]
-    expected = [
-        rate * factor for rate, factor in zip(follow_samples(batches), factors, strict=True)
-    ]
+    rates = enumerate(follow_samples(batches))
+    expected = [rate * (1 if number < step else math.sqrt(2.5)) for number, rate in rates]
     assert job.list_rates() == pytest.approx(expected)
-    assert {row["step"] for row in job.read(".evaluations") if row["RANK"] == 4} == {6, 9, 12}
+    assert min(row["step"] for row in job.read(".evaluations") if row["RANK"] == 4) == step
 
 
 @pytest.mark.release_check

@@ -419,6 +419,14 @@ class RestartedTraining[P: SizePlan]:
         """A rank that is new continues as the last one, since rank 0 may have duties of its own."""
         return point.marks[min(self._peers.rank, len(point.marks) - 1)]
 
+    def _check_sharding(self, was_sharded: bool) -> None:
+        if was_sharded != self._is_sharded:
+            raise UsageError(
+                f"The run's checkpoint is that of {'a sharded' if was_sharded else 'an unsharded'} "
+                "trainer, and this one cannot load it. Resume with the same --replica-size, FSDP and "
+                "DeepSpeed options as before, or start a new run."
+            )
+
     def _prepare_checks(self, point: Point) -> None:
         """Check the frozen weights, and expect the losses of the interrupted step."""
         assert self._saved is not None

@@ -49,6 +49,9 @@ def _wrap_trainer(package: Any, *, restarts: bool) -> None:
     def create_on_workers(trainer: Any, *args: Any, **options: Any) -> None:
         if is_elastic():
             return create(trainer, *args, **options)
+        if restarts and worker_env.replica_size > 1:
+            sharding = importlib.import_module(f"{__name__}.sharding")
+            options["strategy"] = sharding.choose_strategy(package, options.get("strategy", "auto"))
         create(trainer, *args, **devices.choose_options(options))
         devices.note_creation(trainer, options)
 

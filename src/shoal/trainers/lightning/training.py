@@ -10,6 +10,7 @@ an update, it repeats the step's last batch without the pass and the update, and
 from __future__ import annotations
 
 import functools
+import importlib
 import math
 import os
 import weakref
@@ -71,6 +72,7 @@ def restarting(trainer: Any, module: Any, package: Any) -> Iterator[None]:
     is_plain = isinstance(
         trainer.strategy, strategies.DDPStrategy | strategies.SingleDeviceStrategy
     )
+    is_plain |= worker_env.replica_size > 1  # That has chosen the strategy.
     if not is_plain or isinstance(trainer.strategy, strategies.DeepSpeedStrategy):
         raise UsageError(
             f"shoal does not support {type(trainer.strategy).__name__} under --adapt. Use DDP with "
@@ -98,6 +100,11 @@ def restarting(trainer: Any, module: Any, package: Any) -> Iterator[None]:
         yield
 
 
+def _import_sharding() -> Any:
+    """FSDP takes long to import, and most runs do not need it."""
+    return importlib.import_module("shoal.trainers.lightning.sharding")
+
+
 class Training(RestartedTraining[plans.Plan]):
     def __init__(
         self, trainer: Any, package: Any, run: ScriptRun, saved: Saved | None, stack: ExitStack
@@ -111,7 +118,10 @@ class Training(RestartedTraining[plans.Plan]):
         stored = saved and saved.point.common["plan"]
         plan = plans.make_plan(trainer, worker_env.first_size or size, size, stored)
         options = read_options()
-        super().__init__(run, saved, stack, options, plan, self._write_optimizers, is_sharded=False)
+        self._has_replicas = worker_env.replica_size > 1
+        super().__init__(
+            run, saved, stack, options, plan, self._write_state, is_sharded=self._has_replicas
+        )
         if options.overrides.max_steps is not None:
             self._loop.max_steps = self._earlier_steps + options.overrides.max_steps
             trainer.fit_loop.max_epochs = -1
@@ -150,8 +160,11 @@ class Training(RestartedTraining[plans.Plan]):
     def _list_optimizers(self) -> list[Any]:
         return self._trainer.optimizers
 
-    def _write_optimizers(self, directory: Path) -> None:
-        states.write_optimizers(self._trainer, self._objects, directory)
+    def _write_state(self, directory: Path) -> None:
+        if self._has_replicas:
+            _import_sharding().write_shards(self._trainer, directory)
+        else:
+            states.write_optimizers(self._trainer, self._objects, directory)
 
     # Before the loop
 
@@ -269,7 +282,7 @@ class Training(RestartedTraining[plans.Plan]):
     def _check_size(self) -> None:
         trainer, plan = self._trainer, self._plan
         reason = plans.explain_fixed_size(trainer) or explain_rank_scores(trainer, self._gathered)
-        if self._is_sharded:
+        if self._is_sharded and not self._has_replicas:
             reason = "The optimizer divides its state among the ranks."
         schedule = plans.sample_schedule(trainer)
         if plan.schedule is None:
@@ -482,6 +495,7 @@ class Training(RestartedTraining[plans.Plan]):
             "plan": dict(vars(self._plan)),
             "settings": states.read_settings(trainer, self._package, self._objects),
             "gathered": self._gathered,
+            "is_sharded": self._is_sharded,
             **self._describe_options(),
             "epoch_steps": math.ceil((self._loop.batch_idx + 1) / trainer.accumulate_grad_batches),
         }
@@ -498,11 +512,15 @@ class Training(RestartedTraining[plans.Plan]):
     def _load(self, point: Point) -> dict[str, str]:
         """Restore the point, with the optimizers. Return the objects that are left as they are."""
         assert self._saved is not None
+        self._check_sharding(point.common["is_sharded"])
         self._prepare_checks(point)
         left = self._restore(point, has_settings=False) | self._find_mark(point)["left"]
         self._say_left(left)
-        counts = point.common["settings"]["groups"]
-        states.load_optimizers(self._trainer, self._objects, self._saved.tree / FRAMEWORK, counts)
+        directory, counts = self._saved.tree / FRAMEWORK, point.common["settings"]["groups"]
+        if self._has_replicas:
+            _import_sharding().load_shards(self._trainer, directory)
+        else:
+            states.load_optimizers(self._trainer, self._objects, directory, counts)
         return left
 
     def _enter_epoch_again(self, point: Point, begin: Callable[[], None]) -> None:

@@ -28,7 +28,6 @@ from transformers.trainer_utils import get_last_checkpoint, has_length
 from shoal._support import file_events, private_names
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
-from shoal.errors import UsageError
 from shoal.frameworks.attributes import patching
 from shoal.trainers import first_step
 from shoal.trainers.attributes import Attributes
@@ -130,14 +129,6 @@ class Training(RestartedTraining[plans.Plan]):
                 self._wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
             return str(saved.tree / FRAMEWORK)
         return self._choose_own_checkpoint(requested)
-
-    def _check_sharding(self, was_sharded: bool) -> None:
-        if was_sharded != self._is_sharded:
-            raise UsageError(
-                f"The run's checkpoint is that of {'a sharded' if was_sharded else 'an unsharded'} "
-                "trainer, and this one cannot load it. Resume with the same --replica-size, FSDP and "
-                "DeepSpeed options as before, or start a new run."
-            )
 
     def _choose_own_checkpoint(self, requested: Any) -> Any:
         """The script's ``resume_from_checkpoint`` counts only at the training's first start."""
