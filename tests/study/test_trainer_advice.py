@@ -167,7 +167,7 @@ def describe(rates):
     return StudiedScript(
         directory=Path.cwd(),
         path="train.py",
-        arguments=(),
+        arguments=("--max_steps", "100"),
         files=(),
         samples=3200,
         adapt="transformers",
@@ -181,7 +181,8 @@ def test_arguments_are_flags_only_for_a_script_that_parses_them():
     edited = plan_trainer_command(describe(OWN), 4, 128, rates)
     assert edited.describe().endswith(
         "learning_rate=0.0036, warmup_steps=2, max_steps=14, per_device_train_batch_size=16, "
-        "gradient_accumulation_steps=2. Then run `shoal run --workers 4 --adapt transformers train.py`"
+        "gradient_accumulation_steps=2. Then run `shoal run --workers 4 --adapt transformers train.py "
+        "--max_steps 100`"
     )
     parsed = plan_trainer_command(describe(replace(OWN, are_flags=True)), 4, 48, rates)
     assert parsed.command.endswith(
@@ -235,10 +236,10 @@ def test_a_constant_rate_gets_its_cooldown_through_the_trainers_arguments():
 @pytest.mark.release_check
 def test_lightning_is_judged_by_its_monitor_and_its_command_has_the_rates_of_the_trial(capsys):
     advice = advise(capsys, *LIMITS, "--adapt", "lightning", "lit.py")
-    assert (advice["metric"], advice["larger_is_better"]) == ("train/fit", True)
+    assert (advice["metric"], advice["larger_is_better"]) == ("val/fit", True)
     assert advice["trainer_arguments"] is None and not Path("saved").exists()
     command = ScriptCommand("lit.py", adapt="lightning")
-    trial_rates, _ = repeat_as_trial(command, advice, "train/fit")
+    trial_rates, _ = repeat_as_trial(command, advice, "val/fit")
     assert 8 < len(trial_rates) < 128
     assert run_command(advice["command"]) == pytest.approx(trial_rates)
 
@@ -247,6 +248,7 @@ def test_lightning_is_judged_by_its_monitor_and_its_command_has_the_rates_of_the
 @pytest.mark.ci_cases("transformers")
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_a_seed_decides_a_trial_however_often_it_is_evaluated(framework):
+    # Stored studies have Lightning's `fit` as a training metric.
     command, goal = ScriptCommand("lit.py", adapt="lightning"), list_goals("fit>1")[1]
     if framework == "transformers":
         command = ScriptCommand("tool/train.py", tuple(ARGUMENTS), adapt="transformers")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -86,9 +86,21 @@ def divide_batch(local_batch: int, micro_batch: int) -> dict[str, Any]:
     return {"per_device_train_batch_size": size, "gradient_accumulation_steps": local_batch // size}
 
 
-def format_flags(arguments: Mapping[str, Any]) -> list[str]:
-    """Return the words that ``HfArgumentParser`` reads as these arguments."""
+def replace_flags(given: Sequence[str], arguments: Mapping[str, Any]) -> list[str]:
+    """Return a command line in which ``HfArgumentParser`` reads these arguments, in place of the given ones.
+
+    Example:
+        >>> replace_flags(["--max-steps", "9", "--bf16", "--learning_rate=1"], {"max_steps": 4})
+        ['--bf16', '--learning_rate=1', '--max_steps', '4']
+    """
     words: list[str] = []
+    remaining = iter(given)
+    for word in remaining:
+        flag, equals, _ = word.partition("=")
+        if not (flag.startswith("--") and flag[2:].replace("-", "_") in arguments):
+            words.append(word)
+        elif not equals:
+            next(remaining, None)  # its value
     for name, value in arguments.items():
         words += [f"--{name}", json.dumps(value) if isinstance(value, dict) else str(value)]
     return words

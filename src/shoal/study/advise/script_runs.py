@@ -233,11 +233,10 @@ def measure_script(
 
 def _choose_metric(given: str | None, best: tuple[str, bool] | None) -> _Metric:
     """``best`` is the trainer's own name of its best model's metric, and whether larger is better."""
-    if best is not None:
-        own = _Metric(name_metric(best[0]), best[1])
-        if given is None or own.name in (name_metric(given), name_metric(given, "evaluate")):
-            return own
-    return _Metric(name_metric(given or "loss", "evaluate"))
+    key, is_larger_better = best or ("loss", False)
+    own = _Metric(name_metric(key, "evaluate"), is_larger_better)
+    name = name_metric(given or key, "evaluate")
+    return own if name == own.name else _Metric(name)
 
 
 class _ShortenedRuns:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from shoal.study.studied_script import StudiedScript
-from shoal.study.trainer_arguments import divide_batch, format_flags, format_keywords
+from shoal.study.trainer_arguments import divide_batch, format_keywords, replace_flags
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,8 @@ def plan_trainer_command(
         return None
     arguments = {**rates, **divide_batch(global_batch // workers, script.micro_batch)}
     are_flags = script.rate_arguments.are_flags
-    words = ["shoal", "run", "--workers", str(workers), *script.command.words]
+    command = script.command
     if are_flags:
-        words += format_flags(arguments)
+        command = replace(command, arguments=tuple(replace_flags(command.arguments, arguments)))
+    words = ["shoal", "run", "--workers", str(workers), *command.words]
     return TrainerCommand(shlex.join(words), arguments, are_flags)

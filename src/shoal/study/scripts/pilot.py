@@ -125,7 +125,7 @@ class Pilot:
         self._results = {row["key"]: row for row in rows}
 
     def take_schedule(self, schedule: Mapping[str, Any], steps: int) -> None:
-        """Give trials this whole ``RecordedSchedule``, which the script has over its own ``steps``."""
+        """Give trials this whole ``RecordedSchedule``, which spans ``steps`` at the script's own batch."""
         self.script = replace(self.script, schedule=json.dumps(schedule))
         if not RecordedSchedule.from_dict(schedule).is_constant:
             self._own_steps = steps
@@ -395,7 +395,7 @@ def prepare_study(
         script, facts = inspect_script(server, command, max_steps)
         pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)
         if script.rate_arguments is not None:
-            pilot.take_schedule(facts["planned_schedule"], facts["steps"])
+            pilot.take_schedule(facts["planned_schedule"], min(facts["steps"], script.max_steps))
         else:
             pilot.record_schedule(goals[0], facts["global_batch"], facts["steps"])
         return _set_trials(pilot.design(goals, facts["global_batch"]), trials)

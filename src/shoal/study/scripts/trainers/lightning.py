@@ -216,20 +216,23 @@ class _TrialHooks:
         if monitors := [monitor for monitor in self._monitors if monitor[0] not in excluded]:
             self._trial.facts["best_metric"] = monitors[0]
 
+    def on_validation_start(self, trainer: Any, module: Any) -> None:
+        self._note_metrics()
+
     def on_validation_end(self, trainer: Any, module: Any) -> None:
         if not trainer.sanity_checking:
-            self._note_metrics()
+            self._note_metrics("val")
             self._trial.end_evaluation()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         self._note_metrics()
         self._trial.end()
 
-    def _note_metrics(self) -> None:
+    def _note_metrics(self, split: str | None = None) -> None:
         """Lightning keeps each metric's last value, and replaces the tensor when it logs another."""
         metrics = dict(self._trainer.callback_metrics)
         seen, self._seen_metrics = self._seen_metrics, metrics
-        self._trial.note_values({k: v for k, v in metrics.items() if v is not seen.get(k)})
+        self._trial.note_values({k: v for k, v in metrics.items() if v is not seen.get(k)}, split)
 
     def _validate(self) -> None:
         """``Trainer.validate`` would tear down the training."""

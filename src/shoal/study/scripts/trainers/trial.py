@@ -233,13 +233,21 @@ class TrainerTrial:
                 self._first_loss = loss
         self._count_time()
 
-    def note_values(self, values: Mapping[str, Any]) -> None:
-        """Take metrics by the trainer's names. Those that are no single numbers are left out."""
+    def note_values(self, values: Mapping[str, Any], split: str | None = None) -> None:
+        """Take metrics by the trainer's names. Those that are no single numbers are left out.
+
+        Args:
+            split: That of the names which have none, unless the request asks for one without it.
+        """
         for key, value in values.items():
-            if isinstance(value, int | float) or getattr(value, "shape", None) == ():
-                self._unreported.values[name := name_metric(key)] = float(value)
-                if name == self.request.metric:
-                    self._metric_step = self.step_count
+            if not (isinstance(value, int | float) or getattr(value, "shape", None) == ()):
+                continue
+            name = name_metric(key)
+            if name != self.request.metric:
+                name = name_metric(key, split)
+            self._unreported.values[name] = float(value)
+            if name == self.request.metric:
+                self._metric_step = self.step_count
 
     def end_evaluation(self) -> None:
         """Leave out the time since the last step."""
