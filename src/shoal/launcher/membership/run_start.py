@@ -7,7 +7,7 @@ constant batch, as in the releases that had no other, unless it began by splitti
 ``--world-size``, they always see that.
 
 The ``start_size`` and ``describe`` events store all of it. A run that has trained under a release that wrote
-no ``start_size`` never gets one, since its first size is unknown.
+no ``start_size`` never gets one, since its first size is unknown. A trainer's takes that of its first step.
 """
 
 from __future__ import annotations
@@ -52,12 +52,14 @@ class RunStart:
         self._starts: dict[int | None, Mapping[str, Any]] = {}
         self._described: Mapping[str, Any] = {}
         self._unused_results: list[Result] = []
+        self._described_workers: int | None = None  # those of the run's first step
         for event in events:
             kind = event.get("kind")
             if kind == "start_size" and None not in self._starts:
                 self._starts[event.get("global_batch")] = event
             elif kind == "describe":
                 self._take_description(event.get("config", {}))
+                self._described_workers = self._described_workers or self._described.get("workers")
             elif kind == "next_fleet":
                 registry.state.forget_fleet()
         self._is_first_size_unknown = bool(self._described) and not self._starts
@@ -127,7 +129,8 @@ class RunStart:
     def fix_first_size(self, worker: str, size: int) -> int:
         """Under ``--adapt``, return the first size. A run without one stores ``--world-size`` or ``size``."""
         if None not in self._starts:
-            row = {"kind": "start_size", "workers": self.first_size or size}
+            workers = self.first_size or self._described_workers or size
+            row = {"kind": "start_size", "workers": workers}
             self._starts[None] = row
             self._registry.events.put(worker, row)
         return self._starts[None]["workers"]
