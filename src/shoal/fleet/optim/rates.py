@@ -21,18 +21,16 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from shoal._support.torch_internals import STEPPED_MARK
-from shoal.errors import UsageError
 from shoal.fleet.optim.combined import list_wrapped
 from shoal.fleet.optim.schedulers import (
     SchedulerClock,
     SchedulerFinder,
     unwrap_scheduler,
 )
-from shoal.fleet.script.advice import advise
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.state.codec import is_plain
 from shoal.fleet.state.script_place import ScriptPlace
-from shoal.scaling.recorded import Settings
+from shoal.scaling.recorded import Settings, write_settings
 
 logger = logging.getLogger(__name__)
 
@@ -155,24 +153,9 @@ class LearningRates:
             self.finder.search()
         rates = self._own_rates = self.unscaled()
         if self.imposed is not None:
-            rates = self._impose(self.imposed())
+            rates = write_settings(self._optimizer.param_groups, self.imposed())
         self._show([rate * factor * multiplier for rate in rates])
         return rates
-
-    def _impose(self, settings: Settings) -> list[float]:
-        """Write the settings other than the rates, and return the rates."""
-        self._add_new_groups()
-        groups = self._optimizer.param_groups
-        if len(settings) != len(groups):
-            raise UsageError(
-                f"The schedule has {len(settings)} parameter groups, but the optimizer has "
-                f"{len(groups)}. Run `shoal advise` on this script to record its own."
-            )
-        for group, values in zip(groups, settings, strict=True):
-            group.update({k: v for k, v in values.items() if k not in ("lr", "beta1")})
-            if "beta1" in values:
-                group["betas"] = (values["beta1"], *group["betas"][1:])
-        return [values["lr"] for values in settings]
 
     def unscale(self, rates: list[float]) -> None:
         if self.is_user_owned:
@@ -209,12 +192,11 @@ class LearningRates:
             elif _read(group) != base:
                 logger.warning(
                     "The script set the lr of parameter group %d to %s while it showed the scaled rate "
-                    "%s. The new value is taken as unscaled. If it was computed from the old one, as in "
-                    "`lr *= 0.1`, it is now scaled twice:%s",
+                    "%s. The new value is taken as unscaled. If it was computed from the old one, as "
+                    'in `lr *= 0.1`, it is now scaled twice: pass scheduler="manual" to shoal.init.',
                     i,
                     _read(group),
                     shown,
-                    advise('pass scheduler="manual" to shoal.init.', "pass --scaling unscaled."),
                 )
 
     def ignore_reload(self, *_: object) -> None:
@@ -260,9 +242,8 @@ class LearningRates:
             for name in self.restore(target[1]):
                 logger.warning(
                     "The run has a scheduler (%s) that this worker lacks, so its learning rate may "
-                    "differ.%s",
+                    "differ. Create all schedulers before the training loop.",
                     name,
-                    advise("Create all schedulers before the training loop."),
                 )
 
     def end_batches(self, epoch: int | None) -> None:

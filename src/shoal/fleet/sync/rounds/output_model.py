@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.script.advice import advise
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.fleet.step.buffers import BYTES
@@ -99,13 +98,9 @@ class LocalModelSelector:
             # A user who has named no output model gets the best one that is available.
             if leader is not None and not rounds.choice.has_chosen("output"):
                 _log.warning(
-                    "Using the last leader, because the %s model needs all workers.%s",
+                    "Using the last leader, because the %s model needs all workers. Evaluate between "
+                    "epochs, and save after an evaluation or after fleet.epochs() has ended.",
                     which,
-                    advise(
-                        "Evaluate between epochs, and save after an evaluation or after fleet.epochs() "
-                        "has ended.",
-                        "Let the tool evaluate and save once per epoch.",
-                    ),
                 )
             which = "leader"  # A mean needs an exchange, and this worker may be the faulty one.
         # The replicas of a rule that reduces are equal.
@@ -115,12 +110,9 @@ class LocalModelSelector:
             return rounds.flat.copy_model(self._own, rounds.local_center[0])
         if which != "leader" or leader is None:
             _log.warning(
-                "Using this worker's own model, because it has no current copy of the %s model.%s",
+                "Using this worker's own model, because it has no current copy of the %s model. "
+                "Evaluate or save after fleet.epochs() has ended to get that model.",
                 which,
-                advise(
-                    "Evaluate or save after fleet.epochs() has ended to get that model.",
-                    "A save after training has that model.",
-                ),
             )
             return self._own
         model = rounds.flat.copy_model(self._own, leader.row)
@@ -149,17 +141,13 @@ def list_outputs(rule: SyncRule[Any]) -> tuple[Which, ...]:
 
 
 @torch.no_grad()
-def build_output_model(
-    which: Which,
-    rounds: SyncDriver,
-    exchange: FleetExchange,
-    executor: LocalStepExecutor,
-    step: int,
-) -> OutputModel:
-    """Build an output model on every worker, without changing the training state.
+def exchange_output(
+    which: Which, rounds: SyncDriver, exchange: FleetExchange, step: int
+) -> tuple[Tensor, Mapping[str, Tensor]]:
+    """Give every worker an output model's ``[1, d]`` weights and its buffers, without changing its own.
 
     The leader keeps its own buffers. Other models pool the BatchNorm statistics and take their first
-    worker's remaining buffers. The ``"recompute"`` policy measures the statistics on the probe set instead.
+    worker's remaining buffers.
 
     Raises:
         DivergedError: No worker has a finite score and finite weights.
@@ -170,25 +158,36 @@ def build_output_model(
         assert leader_snapshot.statistics is not None, (
             "the leader's statistics are broadcast with its weights"
         )
-        model = rounds.flat.copy_model(executor.model, leader_snapshot.row)
-        put_statistics(model, leader_snapshot.statistics)
-    else:
-        with sending_changes(exchange, None):
-            own = rounds.auxiliary.read().statistics
-            pooled, first = own, 0
-            if which == "center":
-                row = rounds.center(exchange)
-            else:
-                row, near = _average_workers(which, rounds, exchange, step)
-                if near is not None:
-                    first = near[0]
-                    pooled = own if exchange.ranks[0] in near else _withhold(own)
-            # Always filter out non-finite statistics, since workers do not know whether a peer has any.
-            pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
-            statistics = merge_statistics("mean", pooled, pull, exchange)
-            model = rounds.flat.copy_model(executor.model, row[0])
-            buffers = {name: value for name, value in statistics.items() if name.endswith(BYTES)}
-            put_statistics(model, {**statistics, **broadcast_statistics(buffers, first, exchange)})
+        return leader_snapshot.row.unsqueeze(0), leader_snapshot.statistics
+    with sending_changes(exchange, None):
+        own = rounds.auxiliary.read().statistics
+        pooled, first = own, 0
+        if which == "center":
+            row = rounds.center(exchange)
+        else:
+            row, near = _average_workers(which, rounds, exchange, step)
+            if near is not None:
+                first = near[0]
+                pooled = own if exchange.ranks[0] in near else _withhold(own)
+        # Always filter out non-finite statistics, since workers do not know whether a peer has any.
+        pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
+        statistics = merge_statistics("mean", pooled, pull, exchange)
+        buffers = {name: value for name, value in statistics.items() if name.endswith(BYTES)}
+        return row, {**statistics, **broadcast_statistics(buffers, first, exchange)}
+
+
+@torch.no_grad()
+def build_output_model(
+    which: Which,
+    rounds: SyncDriver,
+    exchange: FleetExchange,
+    executor: LocalStepExecutor,
+    step: int,
+) -> OutputModel:
+    """Put :func:`exchange_output` into a copy. The ``"recompute"`` policy measures its statistics."""
+    row, statistics = exchange_output(which, rounds, exchange, step)
+    model = rounds.flat.copy_model(executor.model, row[0])
+    put_statistics(model, statistics)
     if rounds.rule.statistics_policy == "recompute" and rounds.auxiliary.has_norm:
         assert rounds.score.probe is not None, "refused before the first round"
         rounds.score.probe.recompute_statistics(model)
