@@ -84,7 +84,10 @@ def load_script_attributes(
         try:
             holder = _find_holder(owners, path, name)
             _load_attribute(holder, name, codec.decode(stored["value"]), stored["kept"])
-        except (KeyError, UsageError):  # The script has been edited, and lacks an object or a class.
+        except (
+            KeyError,
+            UsageError,
+        ):  # The script has been edited, and lacks an object or a class.
             left.append(key)
     return left
 

@@ -68,6 +68,11 @@ class ReleasedTraining:
         """What the adapter has stored for any framework."""
         return self.parts["trainer"]
 
+    @property
+    def rounds(self) -> dict[str, Any] | None:
+        """The state of its sync rule."""
+        return self.parts.get("shoal.sync", {}).get("rounds")
+
     def read_framework(self, framework: str, key: str) -> dict[str, Any]:
         """Return a new copy of the framework's own state, which has the entry ``key``."""
         from shoal.fleet.state.packing import unpack

@@ -101,7 +101,9 @@ class Migration:
     def _describe_saver(self, saver: Any) -> dict[str, Any]:
         """The key of its state has settings that its set-up may still change."""
         index = self._savers.index(saver)
-        states = [each["own"] for each in self._stored["callbacks"].values() if "saved_step" in each]
+        states = [
+            each["own"] for each in self._stored["callbacks"].values() if "saved_step" in each
+        ]
         names = list(self._stored.get("names", {}).values())
         own = {name: getattr(saver, name) for name in _NAME_SETTINGS}
         dirpath = states[index]["dirpath"] if index < len(states) else None
@@ -136,11 +138,16 @@ class Migration:
 
     def begin_epoch(self) -> None:
         released, sampler = self._released, self._own_sampler
-        if order.load_epoch_generators(released, self._ranks.rank):
+        has_generators = order.load_epoch_generators(released, self._ranks.rank)
+        if released.position.epoch == 0:  # The set-up has begun that one, in the framework's order.
+            iter(self._trainer.fit_loop._data_fetcher)
+        if has_generators:
             return
         position, loader = released.position, self._trainer.fit_loop._combined_loader.flattened[0]
         is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
-        is_known = isinstance(getattr(loader, "sampler", None), DistributedSampler | SequentialSampler)
+        is_known = isinstance(
+            getattr(loader, "sampler", None), DistributedSampler | SequentialSampler
+        )
         is_lost = position.batches and not (position.is_whole or is_stream or is_known)
         if is_lost and self._ranks.rank == 0:
             _log.warning("%s", order.describe_lost_order(released, sampler))
@@ -153,9 +160,14 @@ class Migration:
             return length
         return min(length, position.batches // (accumulation * self._ranks.size) * accumulation)
 
-    def enter_epoch(self) -> None:
-        """Undo the repeated hooks of the epoch's start, and count its trained batches."""
-        trainer, count = self._trainer, self.count_batches()
+    def enter_epoch(self) -> bool:
+        """Undo the repeated hooks of the epoch's start, and count its trained batches.
+
+        Return whether the last of them still needs its validation.
+        """
+        trainer, count, position = self._trainer, self.count_batches(), self._released.position
+        if not position.batches:
+            return False
         self._load_state()
         progress, length = trainer.fit_loop.epoch_loop.batch_progress, trainer.fit_loop.max_batches
         earlier = progress.total.completed - progress.current.completed
@@ -165,11 +177,14 @@ class Migration:
         vars(progress.total).update(dict.fromkeys(vars(progress.total), earlier + count))
         progress.is_last_batch = count >= length
         self._continue_totals()
+        return position.is_validation_pending
 
     def _continue_totals(self) -> None:
         """Each worker has left its share of the epoch's means. Lightning makes a result at its first value."""
         stored = self._released.parts.get("shoal.script_state", {}).get("totals", {}).values()
-        shares = [unpack(x["values"]) for x in stored if x["epoch"] == self._released.position.epoch]
+        shares = [
+            unpack(x["values"]) for x in stored if x["epoch"] == self._released.position.epoch
+        ]
         strategy, module = self._trainer.strategy, self._trainer.lightning_module
         if self._ranks.rank == 0:
             for name in sorted({name for share in shares for name in share["metrics"]}):

@@ -35,6 +35,8 @@ def load_model_and_optimizers(
         UsageError: The script has another model, frozen base or optimizer than the run.
     """
     model = weights.unwrap_compiled(model)
+    if output := stored["extra"].get("shoal.sync", {}).get("final"):  # of a finished sync rule
+        stored = stored | {"model": stored["model"] | output["model"]}
     state = fill_base_weights(dtensors.unpack(stored), model)
     if names := WrapperNames(state["model"], model.state_dict()):
         state |= rename_model_entries(state, names)

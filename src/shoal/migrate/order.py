@@ -40,7 +40,9 @@ class StoredOrder(TypedDict):
     samples: int
 
 
-def find_order(released: ReleasedTraining, samples: int, *, is_shuffled: bool) -> StoredOrder | None:
+def find_order(
+    released: ReleasedTraining, samples: int, *, is_shuffled: bool
+) -> StoredOrder | None:
     """Return None if the framework's own order is the run's.
 
     Args:
@@ -48,7 +50,9 @@ def find_order(released: ReleasedTraining, samples: int, *, is_shuffled: bool) -
     """
     if (order := released.adapter.get("order")) is None:
         seed = released.state["progress"]["seed"]
-        return StoredOrder(kind="shoal" if is_shuffled else "sequential", seed=seed, samples=samples)
+        return StoredOrder(
+            kind="shoal" if is_shuffled else "sequential", seed=seed, samples=samples
+        )
     if RunOverrides.from_environment().seed == order["seed"]:
         return StoredOrder(kind="torch", seed=order["seed"], samples=samples)
     return None

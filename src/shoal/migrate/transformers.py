@@ -141,7 +141,7 @@ class Migration:
     def _load_state(self) -> None:
         trainer, stored = self._trainer, self._read()
         state, totals = trainer.state, stored["totals"]
-        vars(state).update(stored["state"])
+        vars(state).update(stored["state"], max_steps=state.max_steps)
         vars(state).update(unpack(self._released.parts.get("trainer.state", {})).get("saved", {}))
         exported = stored.get("exported", {})
         own = state.stateful_callbacks

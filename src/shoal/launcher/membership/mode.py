@@ -364,6 +364,8 @@ class ModeService:
             attempt.trainers = attempt.trainers | {name: report}
             row: dict[str, object] = {"attempt": attempt.number, "size": attempt.size}
             row["writes"] = writes
+            if report.is_growing:
+                row["wanted_workers"] = attempt.size if report.size_reason else report.batches
             if report.resumed_step >= 0:
                 row |= {"step": report.step, "total_steps": report.total_steps}
                 row["samples"] = report.step * report.batches * report.local_batch  # for --script

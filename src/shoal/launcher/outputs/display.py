@@ -304,14 +304,14 @@ def _describe_change(row: Row, names: str) -> str:
 
 
 def describe_finish(summary: Row) -> str:
+    rounds = f" {describe_rounds(summary['rounds'])}" if summary.get("rounds") else ""
     if attempts := summary.get("attempts"):
         restarts = f"{len(attempts) - 1} restart{'' if len(attempts) == 2 else 's'}"
         steps = f" after {summary['steps']:,} steps" if summary.get("steps") else ""
-        return f"Finished{steps} in {format_duration(summary['seconds'])}, with {restarts}."
+        return f"Finished{steps} in {format_duration(summary['seconds'])}, with {restarts}.{rounds}"
     steps, samples, seconds = (summary[key] for key in ("steps", "samples_used", "seconds"))
     text = f"Finished after {steps:,} steps on {samples:,} samples, in {format_duration(seconds)}."
-    if rounds := summary.get("rounds"):
-        text += f" {describe_rounds(rounds)}"
+    text += rounds
     if periods := summary.get("wanted_workers"):
         wanted = " → ".join(str(period["wanted"]) for period in periods)
         actual = " → ".join(f"{period['mean_workers']:.1f}" for period in periods)
