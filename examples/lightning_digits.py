@@ -25,12 +25,13 @@ class DigitClassifier(L.LightningModule):
     def training_step(self, batch):
         images, labels = batch
         loss = nn.functional.cross_entropy(self.net(images), labels)
-        self.log("train_loss", loss, on_step=False, on_epoch=True)
+        self.log("train_loss", loss, on_step=False, on_epoch=True, sync_dist=True)
         return loss
 
     def validation_step(self, batch):
         images, labels = batch
-        self.log("val_loss", nn.functional.cross_entropy(self.net(images), labels), prog_bar=True)
+        loss = nn.functional.cross_entropy(self.net(images), labels)
+        self.log("val_loss", loss, prog_bar=True, sync_dist=True)
 
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
@@ -49,10 +50,8 @@ def main():
     images, labels = map(torch.tensor, load_digits(return_X_y=True))
     train_set, validation_set = random_split(TensorDataset(images.float() / 16, labels), [0.8, 0.2])
     trainer = L.Trainer(
-        strategy=ShoalStrategy(
-            batch_policy="constant:128"
-        ),  # The workers share a step's 4 batches.
-        accumulate_grad_batches=4,
+        # The workers share a step's 4 batches.
+        strategy=ShoalStrategy(batch_policy="constant:128"),
         gradient_clip_val=1.0,
         max_epochs=args.epochs,
         log_every_n_steps=10,

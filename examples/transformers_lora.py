@@ -9,6 +9,7 @@ Only the import, the trainer's class and the optional ``shoal=`` are specific to
 import argparse
 from pydoc_data.topics import topics
 
+import torch
 import transformers
 from peft import LoraConfig, get_peft_model
 
@@ -48,7 +49,6 @@ def main():
         args.out,
         num_train_epochs=args.epochs,
         per_device_train_batch_size=4,
-        gradient_accumulation_steps=4,
         learning_rate=5e-4,
         logging_steps=2,
         eval_strategy="steps",
@@ -56,6 +56,7 @@ def main():
         save_steps=0.25,
         load_best_model_at_end=True,
         report_to="none",
+        use_cpu=not torch.cuda.is_available(),  # Otherwise CPU workers form no process group.
     )
     trainer = ShoalTrainer(
         model,

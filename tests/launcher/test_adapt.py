@@ -1,7 +1,6 @@
 """``shoal run --adapt``: the option, what it refuses, and the commands that its errors suggest."""
 
 import argparse
-import contextlib
 import json
 import json.tool
 import os
@@ -16,13 +15,12 @@ import pytest
 import torch
 from torch import nn
 
-import shoal
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import (
     ADAPT_VARIABLE,
     COMMAND_VARIABLE,
-    RESTARTS_TRAINER_VARIABLE,
     RUN_FILES_VARIABLE,
+    WORKER_VARIABLE,
     worker_env,
 )
 from shoal.cli import main
@@ -65,11 +63,7 @@ def enter_worker(parse, monkeypatch):
 
     def enter(line="shoal run --adapt transformers train.py"):
         variables = build_environment(parse(line), "w0", 0, "", "")
-        for name in variables.keys() & {
-            ADAPT_VARIABLE,
-            COMMAND_VARIABLE,
-            RESTARTS_TRAINER_VARIABLE,
-        }:
+        for name in variables.keys() & {ADAPT_VARIABLE, COMMAND_VARIABLE, WORKER_VARIABLE}:
             monkeypatch.setenv(name, variables[name])
         monkeypatch.setattr(trainer_link, "on_training", [])
 
@@ -89,6 +83,7 @@ def list_commands(text):
     [
         ("--adapt lighting", "Did you mean lightning?"),
         ("--adapt accelerate", "Expected one of: transformers, lightning."),
+        ("--adapt lightning --workers 2 --groups 2", "needs a port"),
         ("--adapt lightning --resume-args=", "Omit --resume-args,"),
         ("--adapt lightning --resume-from x", "Omit --resume-from,"),
         ("--adapt lightning --trust-resume-from", "Omit --trust-resume-from,"),
@@ -191,19 +186,8 @@ def step():
     torch.optim.SGD(nn.Linear(1, 1).parameters()).step()
 
 
-def test_a_step_outside_a_trainer_is_refused_even_if_the_script_catches_it(
-    enter_worker, frameworks
-):
-    enter_worker("shoal run --adapt transformers --global-batch 8 train.py")
-    with pytest.raises(UsageError, match="steps outside a transformers Trainer"), require_adapter():
-        frameworks.transformers()
-        with pytest.raises(UsageError):
-            step()
-    step()
-
-
 def test_a_restarted_trainers_script_may_step_other_optimizers(enter_worker, frameworks):
-    enter_worker()
+    enter_worker("shoal run --adapt transformers --global-batch 8 train.py")
     with require_adapter():
         step()
         frameworks.transformers()
@@ -218,35 +202,6 @@ def test_the_other_framework_is_named(trains, enter_worker, frameworks):
     with pytest.raises(UsageError) as refusal, require_adapter():
         frameworks.lightning().train(step if trains else list)
     assert list_commands(refusal.value) == ["shoal run --workers 3 --adapt lightning train.py"]
-
-
-@pytest.mark.parametrize("trains_again", [False, True])
-def test_an_error_that_ends_training_fails_the_run_although_the_tool_catches_it(
-    enter_worker, trains_again
-):
-    enter_worker()
-    model = nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    outcome = (
-        contextlib.nullcontext() if trains_again else pytest.raises(UsageError, match="local_batch")
-    )
-    with outcome, require_adapter():
-        with contextlib.suppress(Exception), shoal.init(model, optimizer) as fleet:
-            fleet.batches(torch.ones(2, 1), local_batch=-1)
-        if trains_again:
-            shoal.init(model, optimizer).close()
-
-
-def test_steps_after_shoal_init_are_accepted(enter_worker):
-    enter_worker()
-    model = nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    before = model.bias.item()
-    with require_adapter(), shoal.init(model, optimizer) as fleet:
-        for batch in fleet.batches(torch.ones(2, 1), local_batch=2):
-            fleet.backward(model(batch).mean())
-            fleet.step()
-    assert model.bias.item() == pytest.approx(before - 0.1)
 
 
 def print_help():

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from shoal._support.worker_env import FIRST_SIZE_VARIABLE, RESTARTS_TRAINER_VARIABLE
+from shoal._support.worker_env import ADAPT_VARIABLE, FIRST_SIZE_VARIABLE
 from shoal.distributed.control.failover import SUPERVISOR_LOST_SIGNAL
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
@@ -67,48 +67,23 @@ def configure(tmp_path):
     return configure
 
 
-@pytest.mark.parametrize(
-    ("overrides", "restarts"),
-    [
-        ({"adapt": "transformers", "seed": 1, "world_size": 4}, True),
-        ({"adapt": "transformers", "global_batch": 8}, False),
-        ({"adapt": "transformers", "sync": "diloco"}, False),
-        ({"adapt": "transformers", "is_trial": True}, False),
-        ({"adapt": "lightning"}, True),
-        ({"adapt": "lightning", "sync": "diloco"}, False),
-    ],
-)
-def test_an_option_that_changes_the_training_takes_the_elastic_adapter(
-    configure, overrides, restarts
-):
-    config = configure(**overrides)
+@pytest.mark.parametrize("options", [{}, {"global_batch": 8}, {"sync": "diloco"}], ids=str)
+def test_every_adapted_run_restarts_its_trainer(configure, options):
+    config = configure(adapt="lightning", **options)
     joined = configure().with_shared_fields(config.shared_fields)
     for each in (config, joined):
-        assert (RESTARTS_TRAINER_VARIABLE in build_environment(each, "w0", 0, "", "")) == restarts
+        assert each.restarts_trainer
+        assert build_environment(each, "w0", 0, "", "")[ADAPT_VARIABLE] == "lightning"
 
 
-def test_a_resume_keeps_the_adapter_that_the_run_began_with(configure, tmp_path):
-    def resume(shared, last_mode, **given):
-        rows = [{"kind": "start", **shared}, {"kind": "mode", "mode": last_mode}]
-        (tmp_path / "events.jsonl").write_text("".join(f"{json.dumps(r)}\n" for r in rows))
-        return replace(configure(**given), resume=True).with_stored_fields()
-
+@pytest.mark.parametrize("last_mode", ["restart", "elastic"])
+def test_a_resume_restarts_the_trainer_and_may_add_an_option(configure, tmp_path, last_mode):
     shared = configure(adapt="transformers", world_size=4).shared_fields
-    resumed = resume(shared, "restart")
-    assert resumed.restarts_trainer and resumed.overrides.world_size == 4
-    with pytest.raises(UsageError, match="was started without --lr-factor"):
-        resume(shared, "restart", lr_factor=2.0)
-    assert not resume(shared, "elastic").restarts_trainer
-    del shared["restarts_trainer"]
-    assert not resume(shared, "elastic", adapt="transformers").restarts_trainer
-
-
-def test_a_script_that_calls_shoal_starts_again_in_elastic_mode(start):
-    run = start(2)
-    assert not run.modes.on_calls_shoal("w0")["may_continue"]
-    run.settle()
-    assert (run.modes.mode, run.modes.restarts_trainer, run.stop) == ("elastic", False, None)
-    assert "RANK" in run.variables["w2"] and FIRST_SIZE_VARIABLE not in run.variables["w2"]
+    rows = [{"kind": "start", **shared}, {"kind": "mode", "mode": last_mode}]
+    (tmp_path / "events.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    resumed = replace(configure(lr_factor=2.0), resume=True).with_stored_fields()
+    assert resumed.restarts_trainer
+    assert (resumed.overrides.world_size, resumed.overrides.lr_factor) == (4, 2.0)
 
 
 # Failures

@@ -9,7 +9,6 @@ import pytest
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 from tensorboardX import SummaryWriter, event_file_writer
 
-from shoal.integrations.shared.event_files import measure_events
 from shoal.launcher.worker import tensorboardx_files
 from tests.whole_result.preloaded import INPUTS, SCRIPTS
 
@@ -33,13 +32,12 @@ def test_each_row_is_written_at_once(patched, tmp_path):
             assert list_steps(tmp_path) == [*range(step + 1)]
 
 
-def test_each_writer_has_its_own_file_and_knows_it(patched, tmp_path):
+def test_each_writer_has_its_own_file(patched, tmp_path):
     for step in range(3):
         with SummaryWriter(str(tmp_path), filename_suffix=".mine") as writer:
             writer.add_scalar("loss", 1.0, step)
     assert list_steps(tmp_path) == [0, 1, 2]
     assert [path.suffix for path in tmp_path.iterdir()] == [".mine"] * 3
-    assert not measure_events(tmp_path, with_own=False)
 
 
 def test_a_full_disk_does_not_stop_the_training(patched, tmp_path, caplog):

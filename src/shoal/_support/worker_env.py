@@ -39,6 +39,9 @@ RESUME_ARGUMENTS_VARIABLE = "SHOAL_ADDS_ARGUMENTS"
 COMMON_VARIABLES = (START_SEED_VARIABLE, ADAPT_VARIABLE, RESUME_ARGUMENTS_VARIABLE)
 """These are equal for all workers of a fork server, so its imports may read them."""
 
+NEEDS_LAUNCHER = "applies only under `shoal run`"
+"""In the error for an adapter's option. By that, ``shoal check`` knows that torchrun is no reference."""
+
 
 @functools.cache  # A long run can outlast a temporary file.
 def _read_token(path: Path) -> str:

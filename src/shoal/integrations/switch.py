@@ -8,12 +8,11 @@ from __future__ import annotations
 from typing import Any
 
 from shoal._support.config import suggest
-from shoal._support.worker_env import worker_env
+from shoal._support.worker_env import NEEDS_LAUNCHER, worker_env
 from shoal.distributed.control.overrides import is_started_by_shoal
 from shoal.errors import UsageError
 from shoal.trainers.options import set_script_options
 
-NEEDS_LAUNCHER = "applies only under `shoal run`"
 _OPTIONS = ("batch_policy", "scaling", "sync", "wire")
 _AS_SYNC_KEY = "Remove it, and give it as a key of `shoal run --sync RULE:KEY=VALUE`."
 _IN_TRAINER = "Remove it, and give the trainer its own schedule."

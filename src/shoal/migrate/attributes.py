@@ -12,8 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from shoal.distributed.rank_store import take_records
 from shoal.errors import UsageError
-from shoal.fleet.recovery.rank_state import RankTable
+from shoal.fleet.recovery.rank_state import RankTable, decode_state
 from shoal.fleet.state.attributes import ChangedAttributes
 from shoal.fleet.state.codec import ValueCodec
 from shoal.fleet.state.packing import unpack
@@ -50,6 +51,17 @@ def read_rank_entries(released: ReleasedTraining, rank: int) -> dict[str, Any]:
         table.load_state_dict(stored)
     record = table.records.get(rank)
     return {} if record is None else table.read(record).get("trainer.per_rank", {})
+
+
+def list_epoch_totals(released: ReleasedTraining) -> list[dict[str, Any]]:
+    """Return each worker's share of the means of the stored epoch. Most are in the journals."""
+    stored = released.parts.get("shoal.script_state", {})
+    totals = dict(stored.get("totals", {}))
+    if (journals := stored.get("journals")) is not None:
+        for record in take_records(bytearray(journals.numpy())):
+            totals |= decode_state(record.compared).get("totals", {})
+    epoch = released.position.epoch
+    return [unpack(each["values"]) for each in totals.values() if each["epoch"] == epoch]
 
 
 def load_rank_entries(

@@ -181,10 +181,7 @@ class Migration:
 
     def _continue_totals(self) -> None:
         """Each worker has left its share of the epoch's means. Lightning makes a result at its first value."""
-        stored = self._released.parts.get("shoal.script_state", {}).get("totals", {}).values()
-        shares = [
-            unpack(x["values"]) for x in stored if x["epoch"] == self._released.position.epoch
-        ]
+        shares = attributes.list_epoch_totals(self._released)
         strategy, module = self._trainer.strategy, self._trainer.lightning_module
         if self._ranks.rank == 0:
             for name in sorted({name for share in shares for name in share["metrics"]}):

@@ -12,8 +12,6 @@ from pathlib import Path
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from shoal.integrations.transformers import elastic
-
 BEST_STEP = 4
 
 
@@ -60,12 +58,16 @@ class Record(TrainerCallback):
         (self.directory / f"trained-{os.getpid()}.json").write_text(json.dumps(self.steps))
         with (self.directory / "steps").open("a") as steps:
             steps.write(f"{os.getppid()} {os.getpid()}\n")
-        if (self.directory / "hurry").exists():
-            trainer.fleet.stop()
+        stops = torch.tensor(int((self.directory / "hurry").exists()))
+        torch.distributed.all_reduce(stops)
+        if stops:
+            control.should_training_stop = control.should_save = True
         time.sleep(0.3)
 
 
 if __name__ == "__main__":
+    from shoal.integrations.transformers import elastic
+
     trainer = build(os.path.expandvars(sys.argv[2]), 5000, [Record(Path(sys.argv[1]))])
     elastic(trainer).train()
     trainer.save_model()

@@ -78,7 +78,7 @@ def lightning():
     module, totals = Module(), Totals()
     trainer = L.Trainer(max_epochs=3, strategy=ShoalStrategy(), callbacks=[totals], **QUIET)
     trainer.fit(module, DataLoader(DATA, 4, shuffle=True))
-    rank = trainer.strategy.fleet.rank
+    rank = trainer.global_rank
     write_result(
         rank,
         values=module.values.describe("hook"),
@@ -113,7 +113,7 @@ def lightning_manual():
                     optimizer.zero_grad()
 
         def on_train_batch_end(self, *_):
-            after_step(self.trainer.strategy.fleet.step_count, stop_step=15)
+            after_step(self.trainer.fit_loop.total_batch_idx + 1, stop_step=15)
 
         def configure_optimizers(self):
             first, _, last = self.model.layers
@@ -122,7 +122,7 @@ def lightning_manual():
     module = Module()
     trainer = L.Trainer(max_epochs=3, strategy=ShoalStrategy(), **QUIET)
     trainer.fit(module, DataLoader(DATA, 4, shuffle=True))
-    write_result(trainer.strategy.fleet.rank, model=list_tensors(module.model))
+    write_result(trainer.global_rank, model=list_tensors(module.model))
 
 
 def transformers():
@@ -140,7 +140,7 @@ def transformers():
 
         def on_step_end(self, args, state, control, **_):
             self.steps += 1
-            self.own += state.global_step * (trainer.fleet.rank + 1)
+            self.own += state.global_step * (args.process_index + 1)
             state.added = getattr(state, "added", 0) + state.global_step
             if state.global_step == state.max_steps:  # Later, 0.5.0 gives all ranks rank 0's.
                 final.update(vars(self))
@@ -165,7 +165,7 @@ def transformers():
     elastic(trainer, batch_policy=BATCH_POLICY).train()
     history = trainer.state.log_history
     write_result(
-        trainer.fleet.rank,
+        arguments.process_index,
         model=list_tensors(trainer.model),
         totals=final,
         added=trainer.state.added,

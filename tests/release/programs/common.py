@@ -35,9 +35,15 @@ def build_optimizer(model):
 
 
 def after_step(step, stop_step=STOP_STEP):
-    """Note the first step of this launch, which tells a resume from a new start."""
+    """Note the first step of this launch, which tells a resume from a new start.
+
+    A file ``kill-STEP-RANK`` kills that rank once.
+    """
     with contextlib.suppress(FileExistsError), open("first_step", "x") as file:
         file.write(str(step))
+    if (marker := Path(f"kill-{step}-{os.environ.get('RANK')}")).exists():
+        marker.unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
     should_stop = "--interrupt" in sys.argv or os.path.exists("interrupt")
     if should_stop and step >= stop_step:
         if step == stop_step and os.environ["RANK"] == "0":
