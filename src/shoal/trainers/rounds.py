@@ -81,12 +81,14 @@ class Rounds:
         buffers = ModelBuffers(self._model, norm)
         auxiliary = AuxiliaryStateView(flat, combine(self._optimizers), norm, buffers)
         world = StaticWorld(device=flat.flat.device) if peers.size > 1 else SingleWorld()
+        transport = ChainTransport(world)
+        transport.address = f"{worker_env.advertised_host}:0"  # It tells the machines apart.
         self._driver = SyncDriver(
             options.sync,
             flat=flat,
             auxiliary=auxiliary,
             world=world,
-            transport=ChainTransport(world),
+            transport=transport,
             wire="bf16" if options.wire == "bf16" else "full",
         )
         self._driver.trains_on = lambda: not self._has_ended
