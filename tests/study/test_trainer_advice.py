@@ -14,8 +14,10 @@ from shoal._support.journal import Journal
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.study.advise.trainer_command import plan_trainer_command
+from shoal.study.directory import StudyDirectory
+from shoal.study.run import begin
 from shoal.study.scripts.engine import ScriptTrial
-from shoal.study.scripts.pilot import inspect_script, list_goals
+from shoal.study.scripts.pilot import _build_spec, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
 from shoal.study.studied_script import ScriptCommand, StudiedScript
@@ -296,12 +298,19 @@ def test_manual_optimization_is_refused_at_a_larger_batch():
 @pytest.mark.processes
 @pytest.mark.release_check
 def test_a_study_of_a_trainer_advises_its_arguments(capsys):
-    program = ("--adapt", "transformers", "-m", "tool.train")
-    study = ("study", "run", "--goal", "fit>0.6", "--out", "study", "--device", "cpu")
-    assert main([*study, *program, "--", *ARGUMENTS]) == 0
+    command = ScriptCommand("tool.train", tuple(ARGUMENTS), True, "transformers")
+    with closing(TrialServer()) as server:
+        script, facts = inspect_script(server, command, 64)
+    schedule = json.dumps(facts["planned_schedule"])
+    script = replace(script, schedule=schedule, lengths=((4, 40), (8, 30)))
+    spec = _build_spec(script, list_goals("fit>0.95")[0], {4: (26, 8.0), 8: (14, 10.0)})
+    begin(StudyDirectory(Path("study")), spec, confirm_seeds=0)
+    assert main(["study", "run", "study", "--processes", "1", "--confirm", "0"]) == 0
     capsys.readouterr()
     advice = advise(capsys, "study", "--no-report", "--json", "--link", "10mbit")
+    assert "--advice study" in advice["command"]
     (note,) = (note for note in advice["notes"] if "trainer's own arguments" in note)
     rates = run_command(note.split("`")[1])
     assert max(rates) == pytest.approx(advice["trainer_arguments"]["learning_rate"])
-    assert read_log("eval_fit")[-1] > 0.6
+    assert read_log("eval_fit")[-1] > 0.95
+    assert max(run_command(advice["command"])) == pytest.approx(max(rates), rel=0.1)
