@@ -11,7 +11,8 @@ from safetensors.torch import load_file
 from torch import nn
 
 import shoal
-from shoal.ports.accelerate.sharding.model import cast_inputs_of_norms, select_layers
+from shoal.frameworks.blocks import select_layers
+from shoal.ports.accelerate.sharding.model import cast_inputs_of_norms
 from tests.integrations.support import assert_close
 
 

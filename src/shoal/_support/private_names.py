@@ -212,8 +212,8 @@ RESTARTED_TRAINER = (
     PrivateNames(
         "transformers",
         {
-            "trainer:Trainer": "_finalize_training _get_grad_norm _get_num_items_in_batch "
-            "_globalstep_last_logged "
+            "trainer:Trainer": "_finalize_training _get_grad_norm _get_learning_rate "
+            "_get_num_items_in_batch _globalstep_last_logged _run_epoch "
             "_init_training_state _load_from_checkpoint _load_optimizer_and_scheduler _save_checkpoint "
             "_total_loss_scalar _tr_loss _train_batch_size",
             "trainer:": "skip_first_batches",

@@ -24,7 +24,7 @@ from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.batch_policy import Advised, BatchPolicy
 from shoal.scaling.base import SGD_FAMILY, optimizer_kind
 from shoal.scaling.measured import ADVICE_FILE, Measured, TrainingAdvice
-from shoal.scaling.recorded import RecordedSchedule, Settings, list_default_lrs
+from shoal.scaling.recorded import RecordedSchedule, Settings, list_default_lrs, may_follow_workers
 from shoal.scaling.schedules import Schedule
 
 _log = logging.getLogger(__name__)
@@ -70,12 +70,7 @@ def _report_other_rates(
     remedy = "Change the rate with --lr-factor, or run `shoal advise` on this script."
     if workers == 1 or len(own) != len(recorded):
         raise UsageError(f"{mismatch}. {remedy}")
-    factors = (1, math.sqrt(workers), workers)
-    follows_workers = all(
-        any(math.isclose(rate, factor * before, rel_tol=0.01) for factor in factors)
-        for rate, before in zip(own, recorded, strict=True)
-    )
-    if not follows_workers:
+    if not may_follow_workers(own, recorded, workers):
         _log.warning("%s on %d workers, which has no effect. %s", mismatch, workers, remedy)
         return
     text = (

@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from shoal.distributed.control.overrides import RunOverrides, format_sync, parse_sync
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.session.length import count_own_steps
 from shoal.fleet.sync.rounds.driver import SyncDriver
-from shoal.sync.shortfall import Shortfall, find_shortfall
 
 _log = logging.getLogger(__name__)
 
@@ -51,12 +50,18 @@ class RoundPlanner:
         if self._describe_rule():
             self._session.steps.describe()
         if is_primary and choice.settings:
-            self._announce(updates, replicas, is_new=is_new_choice)
+            unit = "worker" if self._session.steps.are_local else "group"
+            text = choice.describe(self._option, updates, replicas, unit=unit, is_new=is_new_choice)
+            self._session.recorder.notify({"kind": "note", "text": text}, text)
         # A resumed run can no longer change its rule.
         is_start = not self._has_updated and self._rounds.steps <= 1
         self._has_updated = True
-        if is_primary and is_start and updates is not None and replicas > 1:
-            self._warn(updates, replicas)
+        if (
+            is_primary
+            and is_start
+            and (text := choice.describe_shortfall(self._option, updates, replicas))
+        ):
+            _log.warning("%s", text)
 
     def _count_updates(self, global_batch: int, accumulation: int) -> int | None:
         session = self._session
@@ -71,38 +76,3 @@ class RoundPlanner:
         if choice.has_keys:
             settings["chosen_sync"] = choice.settings if choice.is_made else None
         return settings != before
-
-    def _announce(self, updates: int | None, replicas: int, *, is_new: bool) -> None:
-        if not is_new:
-            reason = "which the run has chosen"
-        elif updates is None:
-            reason = "since the run's length is unknown"
-        else:
-            unit = "worker" if self._session.steps.are_local else "group"
-            reason = f"chosen for {updates:,} updates on {replicas} {unit}{'s' * (replicas != 1)}"
-        chosen = self._rounds.choice.settings
-        if self._option is None:
-            rule = f"{type(self._rounds.rule).__name__} at {_format_arguments(chosen)}"
-        else:
-            name, given = parse_sync(self._option)
-            rule = f"--sync {format_sync(name, chosen | given)}"
-        text = f"Training with {rule}, {reason}."
-        self._session.recorder.notify({"kind": "note", "text": text}, text)
-
-    def _warn(self, updates: int, replicas: int) -> None:
-        shortfall = find_shortfall(self._rounds.rule, updates=updates, workers=replicas)
-        if shortfall is not None:
-            _log.warning("%s %s", shortfall.problem, self._suggest(shortfall))
-
-    def _suggest(self, shortfall: Shortfall) -> str:
-        settings = dict(shortfall.better)
-        if self._rounds.choice.has_chosen("output"):  # A given pull would end that choice.
-            settings["output"] = self._rounds.choice.settings["output"]
-        if self._option is None:
-            return f"Pass {_format_arguments(settings)} to {type(self._rounds.rule).__name__}."
-        name, given = parse_sync(self._option)
-        return f"Use --sync {format_sync(name, given | settings)}."
-
-
-def _format_arguments(settings: dict[str, Any]) -> str:
-    return ", ".join(f"{key}={value!r}" for key, value in settings.items())

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary
 
@@ -12,7 +10,6 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from shoal._support import private_names
 from shoal._support.dtensors import is_sharded
 from shoal._support.patches import Patch
 from shoal._support.trees import map_tensors
@@ -23,6 +20,7 @@ from shoal.fleet.default_group.torch_patches import broadcast_module
 from shoal.fleet.fleet import close_fleets_of
 from shoal.fleet.sharding.model import reshard_models
 from shoal.fleet.state.weights import unwrap_compiled
+from shoal.frameworks.blocks import LayerClasses, select_layers
 from shoal.ports.accelerate.sharding.mixed_tensors import MIXED_TENSORS
 from shoal.ports.accelerate.sharding.shard_saves import shard_saves
 from shoal.ports.accelerate.sharding.whole_state import accept_whole_state, accept_whole_weights
@@ -38,12 +36,9 @@ sharded_by_adapter: WeakSet[nn.Module] = WeakSet()
 # The replaced parameters that the script still holds, by the id of the sharded one.
 _originals: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 
-LayerClasses = type | str | Sequence[type | str] | None
-"""The option ``shard_layers``: classes of modules, or their names."""
-
 
 def create_mesh(device: torch.device) -> Any:
-    """Return a mesh of all workers, with the dimension ``data_parallel``."""
+    """Return a mesh of all workers."""
     from torch.distributed.device_mesh import init_device_mesh
 
     default_group.install()
@@ -146,51 +141,6 @@ def _check_parameters(model: nn.Module) -> None:
             raise UsageError(
                 f"FSDP cannot shard the scalar parameter {name}. Give it the shape (1,)."
             )
-
-
-def select_layers(model: nn.Module, layers: LayerClasses) -> list[nn.Module]:
-    """Return the modules whose weights are gathered one at a time, outer ones first.
-
-    A module that shares a parameter with the rest of the model is left to the root, as FSDP requires.
-    """
-    inner = list(model.modules())[1:]
-    if layers is None:
-        private_names.TRANSFORMER_BLOCKS.check_if_imported()
-        declared = (getattr(module, "_no_split_modules", None) or () for module in model.modules())
-        names = set[str]().union(*declared)
-        found = [m for m in inner if type(m).__name__ in names] or list(_list_blocks(model))
-    else:
-        kinds = [layers] if isinstance(layers, type | str) else layers
-        if not isinstance(kinds, list | tuple | set):
-            raise UsageError(f"shard_layers must be classes or their names, got {layers!r}.")
-        for kind in kinds:
-            if not any(_is_instance(module, kind) for module in inner):
-                present = ", ".join(sorted({type(module).__name__ for module in inner}))
-                raise UsageError(
-                    f"shard_layers has {kind!r}, but the model's layers are: {present}."
-                )
-        found = [module for module in inner if any(_is_instance(module, kind) for kind in kinds)]
-    uses = _count_uses(model).items()
-    return [m for m in found if (own := _count_uses(m)) and own.items() <= uses]
-
-
-def _is_instance(module: nn.Module, kind: object) -> bool:
-    return any(kind in (base, base.__name__) for base in type(module).__mro__)
-
-
-def _list_blocks(parent: nn.Module) -> Iterator[nn.Module]:
-    """Yield the outermost items of a ``ModuleList`` or ``Sequential`` that consist of further layers."""
-    is_list = isinstance(parent, nn.ModuleList | nn.Sequential)
-    for child in parent.children():
-        has_forward = type(child).forward is not nn.Module.forward
-        if is_list and has_forward and list(child.children()):
-            yield child
-        else:
-            yield from _list_blocks(child)
-
-
-def _count_uses(module: nn.Module) -> Counter[int]:
-    return Counter(id(p) for _, p in module.named_parameters(remove_duplicate=False))
 
 
 class _ReplacedParameter(nn.Parameter):
