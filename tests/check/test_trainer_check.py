@@ -27,6 +27,20 @@ def test_a_tool_passes_and_is_ended_before_its_upload(check_tool):
     assert "when it tried to start a program" in note["text"]
 
 
+@pytest.mark.parametrize(("habit", "reference"), [("", "torchrun"), ("options", "undisturbed")])
+def test_an_adapter_in_the_script_gets_the_same_check(project, habit, reference):  # noqa: F811
+    code, report = check(project, "--steps=12", TOOL, "adapter", habit)
+    assert (code, report["verdict"]) == (0, "same"), report
+    assert report["scenarios"][-2:] == [reference, "kills and a resume"]
+
+
+@pytest.mark.release_check
+def test_an_option_that_torchrun_lacks_is_compared_with_an_undisturbed_run(project):  # noqa: F811
+    code, report = check(project, "--adapt=transformers", "--global-batch=8", "--steps=8", TOOL)
+    assert (code, report["verdict"]) == (0, "same"), report
+    assert report["scenarios"] == ["undisturbed", "kills and a resume"]
+
+
 def test_a_value_that_a_restart_loses_is_named(check_tool):
     code, report = check_tool("iterator")
     assert (code, report["scenario"]) == (1, "kills and a resume"), report

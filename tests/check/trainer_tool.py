@@ -65,6 +65,10 @@ trainer = Trainer(
     callbacks=[EarlyStoppingCallback(4), *([SaveBest()] if "best" in sys.argv else [])],
 )
 trainer.add_callback(CountSteps())
+if "adapter" in sys.argv:
+    from shoal.integrations.transformers import elastic
+
+    elastic(trainer, batch_policy="constant:4" if "options" in sys.argv else None)
 trainer.train()
 trainer.save_model()
 trainer.save_state()

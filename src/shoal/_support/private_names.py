@@ -36,6 +36,7 @@ TESTED_VERSIONS = {
     "torchdata": "0.11",
     "torchmetrics": "1.9",
     "transformers": "5.27",
+    "trl": "1.21",
 }
 """The version of each library that a report of a missing name recommends."""
 
@@ -110,7 +111,7 @@ SCHEDULERS = PrivateNames(
 LOADERS = PrivateNames(
     "torch.utils.data.dataloader",
     {
-        ":DataLoader": "_get_iterator _iterator",
+        ":DataLoader": "_iterator",
         ":_MultiProcessingDataLoaderIter": "_num_yielded _shutdown_workers",
     },
     "A loader's processes may keep running, and a second loader's position may be lost.",
@@ -244,7 +245,7 @@ _RESTARTED_LIGHTNING = PrivateNames(
         "loops.progress:": "_BaseProgress",
         "loops.training_epoch_loop:_TrainingEpochLoop": "_results _should_check_val_fx _warning_cache",
         "plugins:Precision": "_after_closure",
-        "strategies:DDPStrategy": "_start_method",
+        "strategies:DDPStrategy": "_ddp_kwargs _start_method",
         "strategies:Strategy": "_configure_launcher _optimizers",
         "trainer.call:": "_call_callback_hooks",
         "trainer:Trainer": "_accelerator_connector _checkpoint_connector _data_connector "
@@ -263,6 +264,20 @@ RESTARTED_LIGHTNING = {
     package: (replace(_RESTARTED_LIGHTNING, package=package), _MERGED_METRICS)
     for package in ("lightning.pytorch", "pytorch_lightning")
 }
+TRAINING_DEVICES = PrivateNames(
+    "transformers",
+    {"training_args:TrainingArguments": "_n_gpu"},
+    "TrainingArguments may count the other workers' GPUs too.",
+)
+# TRL imports each trainer on its first use.
+TRL_TRAINERS = tuple(
+    PrivateNames(
+        f"trl.trainer.{kind.lower()}_trainer",
+        {f":{kind}Trainer": "_buffered_inputs"},
+        "A resize may lose the batches that this trainer keeps between steps.",
+    )
+    for kind in ("GRPO", "RLOO", "Distillation")
+)
 TRANSFORMER_BLOCKS = PrivateNames(
     "transformers.modeling_utils",
     {":PreTrainedModel": "_no_split_modules"},
@@ -316,7 +331,7 @@ READ_DIRECTLY = (
 """These need no check, because their use raises an error when they are missing."""
 
 UNCHECKED = {
-    "Python or torch documents them.": "_asdict _current_frames _exit _extra_state _field_defaults "
+    "Python or torch documents them.": "_asdict _current_frames _exit _extra_state "
     "_fields _getframe _growth_tracker _make _name_ _replace _saved_other _thread _typeshed "
     "_raw_saved_target _saved_ignore_index _saved_reduction _saved_target _saved_weight",
     "Only some versions of torch have them, and the others need no substitute.": "_allgather_base "
@@ -329,15 +344,14 @@ UNCHECKED = {
     "Python has had it since 3.0, and no state loads without it.": "_Unpickler",
     "They only shorten a worker's start, as wandb's module _private does.": "_adapters "
     "_fsspec_filesystem _path _private _sysconfigdata",
-    "A warning omits them, and would show their new names.": "_abc_impl _BaseTrainer "
-    "_collections_abc _current_fx_name _device _dtype _eval_dataloaders _grad_norm _hparams "
-    "_hparams_initial _inductor _initial_num_input_tokens_seen _io _memory_tracker _metric_attributes "
-    "_ops _param_requires_grad_state _pytest _signature_columns _trainer",
+    "A warning omits them, and would show their new names.": "_abc_impl "
+    "_collections_abc _current_fx_name _device _dtype _grad_norm _hparams "
+    "_hparams_initial _inductor _io _metric_attributes "
+    "_ops _param_requires_grad_state _pytest _trainer",
     "`shoal check` recognizes them in stored files, and compares other names as plain values.": "_rebuild_ "
     "_forward_cache _load_from_bytes _rebuild_from_type_v2 _renderable_cache _tensor",
     "Without it, only an import in another thread is taken as finished.": "_initializing",
     "Without it, Python warns that a signal has ended its resource tracker.": "_IGNORED_SIGNALS",
-    "Older versions of transformers lack it, and then need no substitute.": "_initial_global_step",
     "Without it, a restart reads the batches that it would have skipped.": "_sampler_iter",
     "It is a convention of samplers, and of no one library.": "_epoch",
 }

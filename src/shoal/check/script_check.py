@@ -35,6 +35,7 @@ from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, count_gpus
 from shoal.launcher.forking.client import ForkServer
+from shoal.launcher.supervisor.loop import AdapterImported
 
 if TYPE_CHECKING:
     from shoal.check.left_files import LeftFiles
@@ -63,6 +64,15 @@ def check_script(
                 f"{run_dir} is running, and the check would write to the same files for a while. "
                 "Wait for it, or check a copy of the project in another directory."
             )
+    try:
+        return _run_check(config, steps, announce)
+    except AdapterImported as found:
+        return _run_check(config.with_adapter(found.framework), steps, announce)
+
+
+def _run_check(
+    config: LaunchConfig, steps: int | None, announce: Callable[[str], object]
+) -> CheckReport:
     scratch = Path(tempfile.mkdtemp(prefix="shoal-check-")).resolve()
     for name in ("originals", "tmp"):
         (scratch / name).mkdir()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from shoal._support.processes import interrupt_on
 from shoal._support.warning_log import WARNING_PREFIX
-from shoal._support.worker_env import RUN_DIR_VARIABLE, WORKER_VARIABLE
+from shoal._support.worker_env import NEEDS_LAUNCHER, RUN_DIR_VARIABLE, WORKER_VARIABLE
 from shoal.check.comparison import ERROR, STATE, Difference, join_names
 from shoal.check.file_changes import list_written
 from shoal.check.hazards import Hazard
@@ -102,6 +102,7 @@ class TrainerCheck:
         self._workers = 2 * config.replica_size
         self._steps = DEFAULT_STEPS
         self._has_resumed = False
+        self._has_options = False
 
     def run(self, steps: int | None) -> None:
         self._steps = steps or DEFAULT_STEPS
@@ -198,9 +199,14 @@ class TrainerCheck:
     def _run_reference(self, suffix: str = "") -> _Run:
         overrides = self._config.overrides
         # torchrun would neither shard the model nor change the batch.
-        if self._config.allows_fsdp or overrides != RunOverrides(adapt=overrides.adapt):
-            return self._run(f"undisturbed{suffix}", self._launch_shoal)
-        return self._run(f"torchrun{suffix}", self._launch_torchrun)
+        self._has_options |= overrides != RunOverrides(adapt=overrides.adapt)
+        if not (self._config.allows_fsdp or self._has_options):
+            run = self._run(f"torchrun{suffix}", self._launch_torchrun)
+            # The script's adapter may have options too.
+            self._has_options = any(NEEDS_LAUNCHER in row["text"] for row in run.of_kind("error"))
+            if not self._has_options:
+                return run
+        return self._run(f"undisturbed{suffix}", self._launch_shoal)
 
     def _run(self, name: str, launch: Callable[[Path], int], faults: Sequence[Row] = ()) -> _Run:
         from shoal.check.left_files import read_left_files  # It imports torch.

@@ -44,14 +44,8 @@ class RunCommand:
             return cls(**json.loads(text))
         return cls(program=sys.argv)
 
-    def has_option(self, *names: str) -> bool:
-        return any(option[0].partition("=")[0] in names for option in self.options)
-
     def format_with_adapter(self, framework: str) -> str:
         return self._format(["--adapt", framework], omitted={"--adapt"})
-
-    def format_with_option(self, name: str, value: str) -> str:
-        return self._format([name, value], omitted={name})
 
     def format_for_restarts(self, resume_args: str, resume_from: str) -> str:
         added = ["--resume-args", resume_args, "--resume-from", resume_from]

@@ -14,7 +14,7 @@ def assuming_position(rank, size):
     peers.session = SimpleNamespace(
         membership=object()
     )  # It stands in for a fleet that has joined.
-    peers.enable = lambda: None
+    peers.enable = peers.warn_about_scope = lambda: None
     _registration.fleets[threading.get_ident()] = peers
     try:
         yield

@@ -7,6 +7,7 @@ import sys
 from functools import cached_property, wraps
 from typing import Any
 
+from shoal._support import private_names
 from shoal._support.patches import Patch
 from shoal._support.worker_env import worker_env
 
@@ -44,6 +45,7 @@ def use_own_gpu(training_args: Any) -> None:
             undo()
         if device.type != "cuda":
             return device
+        private_names.TRAINING_DEVICES.check()
         args._n_gpu = 1
         return own
 
