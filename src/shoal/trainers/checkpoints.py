@@ -25,6 +25,7 @@ from shoal._support.parallel import map_in_threads
 from shoal._support.progress import note_progress
 from shoal.distributed.control import checkpoint_store as store
 from shoal.errors import UsageError
+from shoal.migrate.checkpoints import is_released, move_aside
 from shoal.trainers.peers import Peers
 
 FORMAT = 1
@@ -93,8 +94,11 @@ class TrainerCheckpoints:
                 path.rename(aside)
         newest = max(filter(None, orders))
         is_receiver = peers.is_first_on_disk and own != newest
-        peers.gather(None)
         path = self._directory / store.name_step(newest[1])
+        with file_events.unobserved():
+            if is_receiver and is_released(path):
+                move_aside(path)
+        peers.gather(None)
         peers.send_directory(orders.index(newest), path, is_receiver)
 
     def _find_intact(self) -> tuple[tuple[int, ...] | None, list[Path]]:
@@ -102,8 +106,8 @@ class TrainerCheckpoints:
         damaged = []
         for path in reversed(store.list_checkpoints(self._directory)):
             try:
-                described = store.read_manifest(path)["trainer"]
-                if described["run"] != self._run_id:
+                described = store.read_manifest(path).get("trainer")
+                if described is None or described["run"] != self._run_id:
                     continue
                 store.check_files(path)
             except store.DAMAGE as error:
@@ -161,7 +165,9 @@ class TrainerCheckpoints:
         described["losses"] = {}
         write_json(whole / store.MANIFEST, {"step": step, "trainer": described, "files": files})
         final = self._directory / store.name_step(step)
-        if final.exists():
+        if is_released(final):
+            move_aside(final)
+        elif final.exists():
             final.rename(draft / "replaced")
         whole.rename(final)
         sync_path(self._directory)

@@ -77,6 +77,10 @@ class ScaledRates:
             self._at, self._share = At(**stored["at"]), stored["share"]
             self._committed, self._advanced = map(rule.from_dict, stored["states"])
 
+    def continue_released(self, stored: dict[str, Any] | None) -> None:
+        if stored and stored["name"] == self._rule.name:
+            self._committed = self._rule.from_dict(stored["state"])
+
     def state_dict(self) -> dict[str, Any] | None:
         if self._at is None:
             return None
@@ -107,7 +111,7 @@ class ScaledRates:
             )
             self._share = sum(ends) / 2 * (progress.length.steps or 0) / self._schedule_steps
         if self._at is None:
-            self._committed = rule.init(at)
+            self._committed = rule.init(at) if self._committed is None else self._committed
         elif self._at.step != at.step:
             self._committed = rule.commit(self._advanced, self._at, None)
         self._advanced = rule.advance(self._committed, at)

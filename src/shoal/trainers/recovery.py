@@ -26,7 +26,7 @@ import threading
 import time
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Protocol
@@ -42,6 +42,7 @@ from shoal._support.worker_env import worker_env
 from shoal._support.worker_thread import WorkerThread
 from shoal.errors import ResumableStop
 from shoal.fleet.state.unpickler import SafeUnpickler
+from shoal.migrate.checkpoints import ReleasedTraining, open_released
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.checkpoints import Order, TrainerCheckpoints
 from shoal.trainers.interrupts import Interrupts
@@ -141,13 +142,18 @@ class ScriptRun:
 
     def __init__(self) -> None:
         self.peers = Peers()
-        directory = worker_env.require_run_dir() / "checkpoints"
+        self._directory = directory = worker_env.require_run_dir() / "checkpoints"
         self.checkpoints = TrainerCheckpoints(directory, os.environ["TORCHELASTIC_RUN_ID"])
         self.checkpoints.share_newest(self.peers)
         self._newest = self.checkpoints.read_newest()
         self.resumed_step: int = self._newest["order"][1] if self._newest else 0
         self.trainings = 0
         self.steps = 0
+
+    def open_released(self, stack: ExitStack) -> ReleasedTraining | None:
+        """Return the state that shoal 0.8 or earlier has stored for the next training. Collective."""
+        is_past = self._newest is not None and self._newest["order"][0] > self.trainings
+        return open_released(stack, self.peers, self._directory, self.trainings, is_past=is_past)
 
     def open_saved(self, tree: Path) -> Saved | None:
         """Return the next training's part of the newest checkpoint, as links in the directory ``tree``."""

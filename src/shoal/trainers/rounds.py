@@ -141,6 +141,11 @@ class Rounds:
         self._admit(has_own_replica=own is not None)
         self._are_replicas_equal = not any(self._peers.gather(own is not None))
 
+    def continue_released(self, state: dict[str, Any]) -> None:
+        """Continue a rule that shoal 0.8 or earlier has stored, with one replica for all. Collective."""
+        self._driver.load_state_dict(state)
+        self._admit(has_own_replica=False)
+
     def _admit(self, *, has_own_replica: bool) -> None:
         pairs = zip(self._membership.names, self._peers.gather(has_own_replica), strict=True)
         joiners = frozenset(name for name, has in pairs if not has)

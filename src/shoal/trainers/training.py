@@ -19,9 +19,11 @@ from shoal._support.worker_env import worker_env
 from shoal._support.worker_thread import set_worker_gpu
 from shoal.errors import UsageError
 from shoal.frameworks.attributes import patching
+from shoal.migrate.order import StoredOrder, keep_order
 from shoal.trainers import first_step
 from shoal.trainers.attributes import Attributes, show_path
 from shoal.trainers.collectives import CollectiveWatch
+from shoal.trainers.files import find_run_files
 from shoal.trainers.interrupts import Interrupted
 from shoal.trainers.marks import Mark
 from shoal.trainers.options import TrainerOptions
@@ -45,12 +47,14 @@ class SizePlan:
         size_reason: Why the training cannot change its size, if it cannot.
         said: The owners of which a warning has said that they do not travel.
         local_batch: The samples of a batch, or 0 while they are unknown.
+        order: That of the samples, if shoal 0.8 or earlier has begun the training in its own.
     """
 
     size: int
     size_reason: str = ""
     said: tuple[str, ...] = field(default_factory=tuple[str, ...])
     local_batch: int = 0
+    order: StoredOrder | None = None
 
     @property
     def batches(self) -> int:
@@ -126,6 +130,8 @@ class RestartedTraining[P: SizePlan]:
         self._rounds: Rounds | None = None
         self._await_wishes: Callable[[], bool] = lambda: False
         self._step_rate = 0.0
+        self._released = None if saved else run.open_released(stack)
+        keep_order(stack, plan.order)
         stack.callback(self._close)
 
     def _count_own_steps(self) -> int:
@@ -378,7 +384,9 @@ class RestartedTraining[P: SizePlan]:
             self._await_wishes()
             self._rounds.finish()
         reach()
-        if self._recovery.save(is_on_all_disks=True):
+        if not (self._released and self._released.is_past) and self._recovery.save(
+            is_on_all_disks=True
+        ):
             note_checkpoint()
             if self._rounds is not None:
                 self._rounds.remove_replicas()
@@ -447,6 +455,22 @@ class RestartedTraining[P: SizePlan]:
         assert self._saved is not None
         if self._rounds is not None:
             self._rounds.load(self._saved.tree / FRAMEWORK, point.step)
+
+    def _keep_released_order(self, order: StoredOrder | None) -> None:
+        self._plan.order = order
+        keep_order(self._stack, order)
+
+    def _begin_released_files(self, begin: Callable[[], None], go_back: Callable[[], None]) -> None:
+        with patching(find_run_files(), go_back_released=go_back):
+            begin()
+
+    def _continue_released_rules(self) -> None:
+        """Call it once a released state is loaded for the last time."""
+        assert self._released is not None
+        if self._rates is not None:
+            self._rates.continue_released(self._released.state.get("rule"))
+        if self._rounds is not None and (state := self._released.rounds):
+            self._rounds.continue_released(state)
 
     def _say_left(self, own: dict[str, str]) -> None:
         left = {k: v for each in reversed(self._peers.gather(own)) for k, v in each.items()}

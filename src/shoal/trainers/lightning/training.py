@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
@@ -49,6 +49,9 @@ from shoal.trainers.options import read_options
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Saved, ScriptRun
 from shoal.trainers.tensors import list_gradients, write_gradients
 from shoal.trainers.training import RestartedTraining, open_training, wrap
+
+if TYPE_CHECKING:
+    from shoal.migrate.lightning import Migration
 
 # All ranks get what `training_step` has returned, in case its hooks have to run again.
 _MAX_OUTPUT_BYTES = 1 << 20
@@ -128,6 +131,7 @@ class Training(RestartedTraining[plans.Plan]):
 
         self._is_between_steps = True
         self._is_repeating = False
+        self._migration: Migration | None = None  # until the loop has come to its batch
         self._updates = 0  # Those of this batch. Manual optimization and L-BFGS can have several.
         self._outputs: Any = None
         self._marks: list[Mark] = []
@@ -173,6 +177,13 @@ class Training(RestartedTraining[plans.Plan]):
         saved = self._saved
         file_states = saved and [mark["files"] for mark in saved.point.marks]
         is_past = saved is not None and saved.is_past
+        if (released := self._released) is not None:
+            from shoal.migrate.lightning import Migration
+
+            parts = self._trainer, self._package, self._peers, self._stack
+            self._migration = migration = Migration(released, *parts)
+            self._plan.started_ns = migration.stored_ns or self._plan.started_ns
+            file_states, is_past = migration.describe_files(), released.is_past
         self._files = TrainerFiles(
             self._trainer, self._package, self._peers, file_states, is_past=is_past
         )
@@ -188,7 +199,7 @@ class Training(RestartedTraining[plans.Plan]):
         connector, plan = self._trainer._checkpoint_connector, self._plan
         vars(connector)["resume_start"] = load  # A tuner goes on to load its own.
         kept = locate_records(worker_env.require_run_dir()) / f"start-{self._run.trainings}.ckpt"
-        if self._saved is None:
+        if self._saved is None and self._migration is None:
             plan.checkpoint = path and str(path)
             with file_events.unobserved(), suppress(OSError):
                 if path:
@@ -259,7 +270,12 @@ class Training(RestartedTraining[plans.Plan]):
         self._recovery.attributes = self._attributes
         self._results = LoggedResults(trainer, self._package, self._objects)
         self._data = TrainingData(trainer, states.list_tool_packages(trainer))
-        if saved is None or saved.point.place is Place.BEGIN:
+        if self._migration is not None:
+            self._keep_released_order(self._migration.find_order())
+            self._migration.load()
+            self._files.localize_savers(0)
+            self._begin_released_files(self._files.begin, self._migration.rewind_files)
+        elif saved is None or saved.point.place is Place.BEGIN:
             self._files.begin()
             self._reach(Place.BEGIN, self._recovery.exchange({"files": self._files.state()}))
             self._recovery.save(is_on_all_disks=True)
@@ -305,6 +321,8 @@ class Training(RestartedTraining[plans.Plan]):
         assert self._data is not None
         if self._pending is not None:
             self._data.resume_epoch(self._find_mark(self._pending))
+        if self._migration is not None:
+            self._migration.begin_epoch()
         self._data.begin_epoch()
         run(*args)
 
@@ -312,6 +330,8 @@ class Training(RestartedTraining[plans.Plan]):
         """Run one batch. No hook comes before Lightning reads it, or after its row in the logs."""
         assert self._data is not None
         self._recovery.interrupts.check()
+        if self._migration is not None and self._go_to_released_batch(self._migration):
+            return
         point = self._pending
         if point is not None:
             self._go_to_batch(point)
@@ -559,6 +579,21 @@ class Training(RestartedTraining[plans.Plan]):
         if count:
             data.read_latest()
         self._arrive(point)
+
+    def _go_to_released_batch(self, migration: Migration) -> bool:
+        """Return whether the loop has to go on with what follows a batch."""
+        assert self._data is not None
+        self._migration = None
+        if count := migration.count_batches():
+            self._data.go_before_latest({}, count, is_resized=True)
+            self._data.read_latest()
+        is_validation_pending = migration.enter_epoch()
+        self._files.localize_savers(0)
+        self._continue_released_rules()
+        self._report_steps()
+        if count >= self._trainer.fit_loop.max_batches and not is_validation_pending:
+            raise StopIteration
+        return is_validation_pending
 
     def _count_batches(self) -> int:
         """Return those that a present rank has had in the checkpoint's epoch."""

@@ -29,6 +29,7 @@ class Plan(SizePlan):
         command: A digest of the command that gave the ``arguments``.
         steps: Those of an epoch and of the whole training, once they are known.
         checkpoint, state: The script's own ``resume_from_checkpoint``, and its ``trainer_state.json``.
+        extra_steps: Those that shoal 0.8 or earlier has added to the training, with smaller batches.
     """
 
     command: str
@@ -36,6 +37,7 @@ class Plan(SizePlan):
     steps: tuple[int, int] | None = None
     checkpoint: str | None = None
     state: str | None = None
+    extra_steps: int = 0
 
     @property
     def batches(self) -> int:

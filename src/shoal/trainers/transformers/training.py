@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import trainer as trainer_module
@@ -44,6 +44,9 @@ from shoal.trainers.transformers import plan as plans
 from shoal.trainers.transformers import state as states
 from shoal.trainers.transformers.data import TrainingData
 from shoal.trainers.transformers.files import TrainerFiles
+
+if TYPE_CHECKING:
+    from shoal.migrate.transformers import Migration
 
 _OTHER_DRAWS = (
     "The first step at this size has other values than its first attempt. That is right if the data set "
@@ -93,6 +96,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._until_fetch = stack.enter_context(ExitStack())
         self._until_step_end = stack.enter_context(ExitStack())
         self._last_step = 0
+        self._migration: Migration | None = None  # until the loop has entered its epoch
         self._files: TrainerFiles
         self._data: TrainingData
 
@@ -104,6 +108,12 @@ class Training(RestartedTraining[plans.Plan]):
         self._fit_to_size()
         file_states = saved and [mark["files"] for mark in saved.point.marks]
         is_past = saved is not None and saved.is_past
+        if (released := self._released) is not None:
+            from shoal.migrate.transformers import Migration
+
+            self._migration = Migration(released, trainer, self._peers, self._stack)
+            self._keep_released_order(self._migration.find_order())
+            file_states, is_past = self._migration.describe_files(), released.is_past
         self._files = TrainerFiles(trainer, self._peers, file_states, is_past=is_past)
         self._stack.callback(self._files.close)
         self._wrap(trainer.callback_handler, "call_event", self._call_event)
@@ -128,6 +138,8 @@ class Training(RestartedTraining[plans.Plan]):
                 self._wrap(trainer, "_load_from_checkpoint", self._load_as_at_first)
                 self._wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
             return str(saved.tree / FRAMEWORK)
+        if self._migration is not None:
+            return self._migration.prepare()
         return self._choose_own_checkpoint(requested)
 
     def _choose_own_checkpoint(self, requested: Any) -> Any:
@@ -242,6 +254,9 @@ class Training(RestartedTraining[plans.Plan]):
             self._refuse_size("The trainer's loader has another number of steps at another size.")
         plan.steps = epoch_steps, max_steps
         accumulation = self._trainer.args.gradient_accumulation_steps
+        if self._migration is not None:
+            create_state(max_steps, epoch_steps, epochs, None, *args)
+            return self._choose_released_position(self._migration.step, epoch_steps)
         if saved is None or saved.point.place is Place.BEGIN:
             epoch, skipped = create_state(max_steps, epoch_steps, epochs, checkpoint, *args)
             self._epoch, self._index = epoch - 1, skipped // accumulation
@@ -268,8 +283,23 @@ class Training(RestartedTraining[plans.Plan]):
         self._epoch = epoch - 1
         return epoch, self._index * accumulation
 
+    def _choose_released_position(self, step: int, epoch_steps: int) -> tuple[int, int]:
+        """Less than a step's batches are trained again."""
+        assert self._released is not None
+        position, args = self._released.position, self._trainer.args
+        index = epoch_steps if position.is_whole else position.batches // self._progress.batches
+        if not self._options.changes_batch and args.max_steps <= 0:
+            self._plan.extra_steps = max(0, step - position.epoch * epoch_steps - index)
+        self._set_last_step(step, position.epoch, index)
+        if self._released.is_stopped or (step >= self._last_step and not position.is_whole):
+            self._epoch, self._ended_index = position.epoch, index
+            return sys.maxsize, 0
+        self._epoch, self._index = position.epoch - 1, index
+        return position.epoch, index * args.gradient_accumulation_steps
+
     def _set_last_step(self, step: int, epoch: int, index: int) -> None:
-        self._last_step = self._predict_last_step(step, epoch, index) or 0
+        last_step = self._predict_last_step(step, epoch, index) or 0
+        self._last_step = last_step + self._plan.extra_steps
         self._trainer.state.max_steps = self._last_step
 
     def _run_shifted_epoch(self, run: Callable[..., None], **arguments: Any) -> None:
@@ -309,7 +339,10 @@ class Training(RestartedTraining[plans.Plan]):
         loader = trainer.callback_handler.train_dataloader
         if reason := batches.explain_own_shares(loader, self._peers.size):
             self._keep_size(reason)
-        if self._pending is None:
+        if self._migration is not None:
+            self._migration.load()
+            self._begin_released_files(self._files.begin, self._migration.rewind_files)
+        elif self._pending is None:
             self._files.begin()
             marks = self._recovery.exchange({"files": self._files.state()})
             self._reach(Place.BEGIN, marks)
@@ -325,6 +358,10 @@ class Training(RestartedTraining[plans.Plan]):
             self._progress.end_epoch()
         if self._first_batches is not None:
             self._first_batches.shift = self._progress.shift
+        if self._migration is not None:
+            self._migration.enter_epoch()
+            self._continue_released_rules()
+            self._migration = None
         if (point := self._pending) is None:
             self._data.begin_epoch()
             return
