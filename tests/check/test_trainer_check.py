@@ -34,7 +34,6 @@ def test_an_adapter_in_the_script_gets_the_same_check(project, habit, reference)
     assert report["scenarios"][-2:] == [reference, "kills and a resume"]
 
 
-@pytest.mark.release_check
 def test_an_option_that_torchrun_lacks_is_compared_with_an_undisturbed_run(project):  # noqa: F811
     code, report = check(project, "--adapt=transformers", "--global-batch=8", "--steps=8", TOOL)
     assert (code, report["verdict"]) == (0, "same"), report
