@@ -85,11 +85,16 @@ def test_a_run_of_a_release_resumes_at_any_size_as_it_did():
 
 def test_an_adapted_run_keeps_its_first_size_under_any_policy():
     start, registry = resume([], adapt="lightning")
-    assert [start.choose_size("w0", 3, 0), start.choose_size("w3", 1, 3)] == [3, 3]
+    assert [start.fix_first_size("w0", 3), start.fix_first_size("w3", 1)] == [3, 3]
     events = [row for _, row in registry.events.drain()]
     assert events == [{"kind": "start_size", "workers": 3}]
     events.append({"kind": "start_size", "workers": 1})  # A release's takeover could add one.
-    assert resume(events, adapt="lightning")[0].choose_size("w4", 2, 0) == 3
+    assert resume(events, adapt="lightning")[0].fix_first_size("w4", 2) == 3
+
+
+def test_a_released_trainers_first_size_is_that_of_its_first_step():
+    events = [{"kind": "describe", "config": {"workers": workers}} for workers in (4, 1)]
+    assert resume(events, adapt="lightning")[0].fix_first_size("w5", 2) == 4
 
 
 def test_the_first_step_is_that_of_the_current_fleet():
