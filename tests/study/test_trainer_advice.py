@@ -20,7 +20,9 @@ from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.pilot import _build_spec, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
+from shoal.study.storage.user_results import import_results
 from shoal.study.studied_script import ScriptCommand, StudiedScript
+from shoal.study.summary import summarize_archive
 from shoal.study.trainer_arguments import RateArguments
 
 # The weight `clock` always has a gradient of -1, so under plain SGD it sums the rates that were applied.
@@ -297,20 +299,29 @@ def test_manual_optimization_is_refused_at_a_larger_batch():
 
 @pytest.mark.processes
 @pytest.mark.release_check
-def test_a_study_of_a_trainer_advises_its_arguments(capsys):
+def test_a_study_advises_the_arguments_of_its_trials(capsys, monkeypatch):
+    rows = "".join(f"{batch},{10 + 80 // batch},{batch / 2}\n" for batch in (1, 2, 4, 8, 16, 80))
+    Path("table.csv").write_text(f"global_batch,steps,lr\n{rows}")
+    import_results(Path("table.csv"), Path("measured"))
+    measured = summarize_archive(Path("measured"), goals=())
+    monkeypatch.setattr("shoal.study.summary.summarize_study", lambda *_, **__: measured)
     command = ScriptCommand("tool.train", tuple(ARGUMENTS), True, "transformers")
+    goal = list_goals("fit>1")[0]
     with closing(TrialServer()) as server:
         script, facts = inspect_script(server, command, 64)
-    schedule = json.dumps(facts["planned_schedule"])
-    script = replace(script, schedule=schedule, lengths=((4, 40), (8, 30)))
-    spec = _build_spec(script, list_goals("fit>0.95")[0], {4: (26, 8.0), 8: (14, 10.0)})
+        script = replace(script, schedule=json.dumps(facts["planned_schedule"]), lengths=((8, 30),))
+        with closing(ScriptTrial(server, script, goal, 8, lr_factor=4.0, seed=0)) as trial:
+            last, later = (trial.advance(step).metrics["val/fit"].value for step in (30, 64))
+    trial_rates = read_rates()
+    assert later == last
+    spec = _build_spec(script, goal, {4: (30, 2.0), 8: (20, 4.0)})
     begin(StudyDirectory(Path("study")), spec, confirm_seeds=0)
-    assert main(["study", "run", "study", "--processes", "1", "--confirm", "0"]) == 0
-    capsys.readouterr()
-    advice = advise(capsys, "study", "--no-report", "--json", "--link", "10mbit")
-    assert "--advice study" in advice["command"]
+
+    timing = ("--local-batch", "4", "--step-seconds", "1", "--link", "100gbe")
+    advice = advise(capsys, "study", "--no-report", "--json", *timing)
+    assert advice["trainer_arguments"]["learning_rate"] == 0.08
     (note,) = (note for note in advice["notes"] if "trainer's own arguments" in note)
-    rates = run_command(note.split("`")[1])
-    assert max(rates) == pytest.approx(advice["trainer_arguments"]["learning_rate"])
-    assert read_log("eval_fit")[-1] > 0.95
-    assert max(run_command(advice["command"])) == pytest.approx(max(rates), rel=0.1)
+    assert run_command(note.split("`")[1]) == pytest.approx(trial_rates)
+    assert read_log("eval_fit")[-1] == pytest.approx(last, abs=1e-5)
+    # --advice has the same schedule, read at the middle of each step.
+    assert sum(run_command(advice["command"])) == pytest.approx(sum(trial_rates), rel=0.01)
