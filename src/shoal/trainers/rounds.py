@@ -81,12 +81,14 @@ class Rounds:
         buffers = ModelBuffers(self._model, norm)
         auxiliary = AuxiliaryStateView(flat, combine(self._optimizers), norm, buffers)
         world = StaticWorld(device=flat.flat.device) if peers.size > 1 else SingleWorld()
+        transport = ChainTransport(world)
+        transport.address = f"{worker_env.advertised_host}:0"  # It tells the machines apart.
         self._driver = SyncDriver(
             options.sync,
             flat=flat,
             auxiliary=auxiliary,
             world=world,
-            transport=ChainTransport(world),
+            transport=transport,
             wire="bf16" if options.wire == "bf16" else "full",
         )
         self._driver.trains_on = lambda: not self._has_ended
@@ -138,6 +140,11 @@ class Rounds:
             driver.load_row_state(own["rule"])
         self._admit(has_own_replica=own is not None)
         self._are_replicas_equal = not any(self._peers.gather(own is not None))
+
+    def continue_released(self, state: dict[str, Any]) -> None:
+        """Continue a rule that shoal 0.8 or earlier has stored, with one replica for all. Collective."""
+        self._driver.load_state_dict(state)
+        self._admit(has_own_replica=False)
 
     def _admit(self, *, has_own_replica: bool) -> None:
         pairs = zip(self._membership.names, self._peers.gather(has_own_replica), strict=True)
