@@ -26,7 +26,7 @@ from shoal._support.worker_env import (
 from shoal.cli import main
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.frameworks.command import RunCommand, format_restart_advice
+from shoal.frameworks.command import RunCommand
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.worker import adapt_guard
 from shoal.launcher.worker.adapt_guard import require_adapter
@@ -151,8 +151,8 @@ def test_the_restart_advice_is_the_same_command_in_restart_mode(parse, enter_wor
         "shoal run --nproc_per_node 4 -m --adapt=transformers --replica-size 2 --global_batch=32 "
         "--scaling auto --lr-factor 2 --max-steps 9 --seed 3 --no-report train --name 'a b' --adapt x"
     )
-    (line,) = list_commands(format_restart_advice("--from {directory}", "out/*/state"))
-    config = parse(line)
+    command = RunCommand.from_environment()
+    config = parse(command.format_for_restarts("--from {directory}", "out/*/state"))
     assert (config.start, config.module) == (4, "train")
     assert config.arguments == ("--name", "a b", "--adapt", "x")
     assert config.overrides == RunOverrides(seed=3)

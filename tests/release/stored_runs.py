@@ -221,7 +221,6 @@ CHANGES_0_8 = [
         "transformers_world_size",
         "lightning_frozen_base",
         "lightning_world_size",
-        "lightning_sampler",
         "world_size",
     )
 ]

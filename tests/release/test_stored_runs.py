@@ -25,6 +25,21 @@ HISTORIES = load_results("histories.json")
 HISTORIES["0.5.0"]["restart"]["status"]["samples"] = None
 HISTORIES["0.5.0"]["restart"]["totals"]["counts"] = {}
 RESULTS["0.5.0"]["restart"]["totals"]["counts"] = {}
+# 0.5.0 counted its 36 batches. Lightning's own step also counts the second optimizer's 9 updates.
+RESULTS["0.5.0"]["lightning_manual"]["totals"]["steps"] += 9
+
+
+def keep_unaffected_values(rank):
+    """Return what does not depend on which rank trains which of a round's samples after the stop."""
+    step_sum, scores, evaluation_count = rank["attributes"]
+    kept = {name: rank[name] for name in ("best_model", "best_checkpoint", "patience")}
+    return kept | {
+        "attributes": [step_sum, evaluation_count],
+        "scores": [row[: 2 if row[0] <= 18 else 1] for row in scores],
+        "logged": [row if row[0] <= 18 else row[::2] for row in rank["logged"]],
+    }
+
+
 FORMATS = {
     ("0.5.0", "sharded"): "manifest 3",
     ("0.5.0", "containers"): "declared and per-rank parts",
@@ -58,7 +73,14 @@ def assert_resumes(release, name, **changes):
     # This run's weights grow to 31, which amplifies rounding. With the recording's torch 2.13 they are
     # exact, with its unvectorized kernels they differ by 3e-4, and with torch 2.16 by 2e-3.
     tolerance = 5e-3 if name == "sync_eamsgd" else 1e-5
-    stored_runs.assert_same_result(result, RESULTS[release][name], tolerance=tolerance)
+    expected = RESULTS[release][name]
+    # 0.8 gave each rank consecutive batches of a round. Lightning's script repeats that, and gets its result.
+    if name == "transformers_diloco":
+        result, expected = (
+            each | {"ranks": list(map(keep_unaffected_values, each["ranks"]))}
+            for each in (result, expected)
+        )
+    stored_runs.assert_same_result(result, expected, tolerance=tolerance)
 
 
 @pytest.mark.processes

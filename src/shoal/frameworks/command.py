@@ -61,15 +61,3 @@ class RunCommand:
 def build_variables(framework: str | None, command: RunCommand) -> dict[str, str]:
     """Return the environment variables that make a worker or a trial adapt ``framework``, if any."""
     return {ADAPT_VARIABLE: framework, COMMAND_VARIABLE: command.to_json()} if framework else {}
-
-
-def format_restart_advice(resume_args: str, resume_from: str) -> str:
-    """Return a sentence, and on its own line the user's command in restart mode. Put it last in a message.
-
-    Args:
-        resume_args, resume_from: The values of ``--resume-args`` and ``--resume-from``, unquoted.
-    """
-    command = RunCommand.from_environment().format_for_restarts(resume_args, resume_from)
-    return (
-        f"Use restart mode, which restarts all workers from the script's checkpoint:\n  {command}"
-    )

@@ -64,7 +64,7 @@ def _load_weights(state: dict[str, Any], model: nn.Module) -> None:
     model_state.match(state)
     own = model.state_dict()
     changed = {
-        name: _shard_like(value, own[name])
+        name: shard_like(value, own[name])
         for name, value in state["model"].items()
         if isinstance(own[name], DTensor) or not _is_equal(own[name], value)
     }
@@ -99,10 +99,11 @@ def _load_optimizer(state: dict[str, Any], model: nn.Module, optimizers: Sequenc
         managed.close()
     for parameter, moments in optimizer.state.items():
         if isinstance(parameter, DTensor):
-            moments.update({name: _shard_like(each, parameter) for name, each in moments.items()})
+            moments.update({name: shard_like(each, parameter) for name, each in moments.items()})
 
 
-def _shard_like(value: Any, own: Any) -> Any:
+def shard_like(value: Any, own: Any) -> Any:
+    """Return this rank's part of a whole tensor if ``own`` is sharded, and any other value as it is."""
     is_whole = type(value) is Tensor and isinstance(own, DTensor) and value.shape == own.shape
     if not is_whole:
         return value

@@ -72,7 +72,7 @@ def test_a_restored_checkpoint_without_its_optimizer_is_named(new_machine, caplo
         shutil.copytree(f"first/checkpoint-{BEST_STEP}", directory, ignore=ignore)
 
     checkpoint = BestCheckpoint(Path(f"out/checkpoint-{BEST_STEP}"), trainer.state.best_metric)
-    checkpoint.replicate(send)
+    checkpoint.create_copy(send)
     checkpoint.adopt()
     assert (checkpoint.path / "model.safetensors").exists()
     assert "lacks the optimizer" in caplog.text

@@ -109,6 +109,25 @@ class RandomDraws(torch.utils.data.Sampler):
         return iter(random.sample(range(len(TRAINING)), len(self)))
 
 
+class RoundBatches:
+    """A rank's batches as 0.8 has chosen them under DiLoCo: a run of consecutive ones for each round."""
+
+    batch_size = LOCAL_BATCH
+
+    def __init__(self, trainer):
+        self.trainer = trainer
+
+    def __len__(self):
+        return 12
+
+    def __iter__(self):
+        generator = torch.Generator().manual_seed(self.trainer.current_epoch)
+        batches = torch.randperm(len(TRAINING), generator=generator).split(LOCAL_BATCH)
+        for index, batch in enumerate(batches):
+            if index // 3 % 2 == self.trainer.global_rank:
+                yield batch.tolist()
+
+
 def lightning():
     import lightning.pytorch as L
     from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
@@ -156,6 +175,7 @@ def lightning():
 
         strategy = ShoalStrategy()
     has_own_sampler = "--own-sampler" in sys.argv
+    has_old_rounds = "diloco" in os.environ.get("SHOAL_OVERRIDES", "")
     random.seed(int(os.environ["RANK"]))
     order = {"sampler": RandomDraws()} if has_own_sampler else {"shuffle": True}
     saving = ModelCheckpoint(monitor="distance", save_last=True)
@@ -170,9 +190,12 @@ def lightning():
         logger=CSVLogger("out"),
         callbacks=[history, stopping, saving],
         enable_progress_bar=False,
-        use_distributed_sampler=not has_own_sampler,
+        use_distributed_sampler=not (has_own_sampler or has_old_rounds),
     )
-    trainer.fit(module, DataLoader(TRAINING, LOCAL_BATCH, **order), DataLoader(VALIDATION, 4))
+    loader, validation = DataLoader(TRAINING, LOCAL_BATCH, **order), DataLoader(VALIDATION, 4)
+    if has_old_rounds:
+        loader = DataLoader(TRAINING, batch_sampler=RoundBatches(trainer))
+    trainer.fit(module, loader, validation)
     result = {
         "model": list_tensors(module.model),
         "lr": trainer.optimizers[0].param_groups[0]["lr"],

@@ -62,14 +62,6 @@ class BestCheckpoint:
         self._copy = path.with_name(_COPIES) / f"{path.name}-{metric}"
         self._lock = FileLock(self._copy.with_name("lock"))  # among this machine's workers
 
-    def replicate(self, save: Callable[[Path], None]) -> None:
-        """Write this machine's copy with ``save``, unless it sees what the primary has just written."""
-        if not self.find()[0]:
-            with self._lock:
-                if not self.find()[0]:  # Another worker of this machine may have been first.
-                    self.create_copy(save)
-        self.remove_older_copies()
-
     def remove_older_copies(self) -> None:
         for older in self._copy.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"):
             if older != self._copy:
