@@ -20,6 +20,9 @@ def reach(hook, step):
         Path(f".done {line}").touch()
         if event == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
+        if event == "sleep":
+            time.sleep(3)
+            continue
         if event == "raise":
             raise ValueError("The script has a bug.")
         handler = signal.getsignal(signal.SIGTERM)

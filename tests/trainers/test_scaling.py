@@ -116,3 +116,13 @@ def test_the_framework_logs_the_rates_of_a_recorded_schedule(run, tmp_path, fram
     options = "--global-batch 4 --max-steps 14 --lr-factor 3 --schedule ../schedule.json"
     job.launch(workers="1", options=options.split())
     assert job.list_rates() == pytest.approx([0.03 * (step + 0.5) / 14 for step in range(14)])
+
+
+@pytest.mark.release_check
+def test_a_resume_with_other_shares_changes_a_growing_batch_after_one_step(run, tmp_path):
+    job = OptionsJob(run, tmp_path, "transformers")
+    options = ["--global-batch", "8", "--batch-growth"]
+    job.launch("stop 0 pass 3", workers="1", options=[*options, "0.9"], exit_code=75)
+    job.launch(workers="1", options=[*options, "0.01"])
+    assert list(map(len, job.list_batches())) == [*[4] * 6, *[8] * 15]
+    job.assert_trains_each_sample_once_per_epoch()

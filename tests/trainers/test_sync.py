@@ -1,11 +1,16 @@
 """``--sync`` on an unedited trainer, against the same rule on stacked replicas in one process."""
 
+import json
+import os
+import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 
+from shoal._support.ports import reserve_port
 from shoal.fleet.overrides.imposed_sync import impose_sync
 from shoal.fleet.strategies.factory import RoundOptions
 from shoal.sync.base import Signals
@@ -133,6 +138,34 @@ def test_a_survivor_keeps_its_replica_and_a_resize_ends_the_round(run, tmp_path,
     mean, alone = read_weights(updates[last_pair].values()).mean(0), updates[last_pair + 1][0]
     assert (mean - torch.tensor(alone["weight"])).abs().max() < 0.1
     job.assert_trains_each_sample_once_per_epoch()
+
+
+@pytest.mark.release_check
+def test_survivors_on_separate_disks_agree_although_one_was_a_step_ahead(run, tmp_path):
+    job = OptionsJob(run, tmp_path, "lightning")
+    port = reserve_port()
+    # Rank 1 waits in its step, while rank 0 goes on toward the next round.
+    (other := tmp_path / "other").mkdir()
+    (other / ".plan").write_text("sleep 1 pass 4\nkill 2 pass 4")
+    joining = ["run", "--join", f"127.0.0.1:{port}", "--workers", "2", "--run-dir", "run"]
+    command = [sys.executable, "-m", "shoal", *joining, job.script, *job.arguments]
+    options = ["--sync", "local_sgd:sync_every=3", "--port", str(port), "--gather-machines", "2"]
+    with (
+        mock.patch.dict(os.environ, SHOAL_TOKEN="0123456789abcdef"),
+        subprocess.Popen(command, cwd=other) as joiner,
+    ):
+        try:
+            job.launch(workers="1", options=options)
+            assert joiner.wait(60) == 0
+        finally:
+            joiner.kill()
+    assert (other / ".done kill 2 pass 4").exists()
+    ends = [
+        json.loads(line)
+        for each in (job.directory, other)
+        for line in (each / ".ends").read_text().splitlines()
+    ]
+    assert len(ends) == 3 and all(row["weight"] == ends[0]["weight"] for row in ends)
 
 
 @pytest.mark.release_check

@@ -21,6 +21,7 @@ class TrainerProgress:
         is_growing: The batch grows, and the run wants a worker for each of its ``batches``.
         size_reason: Why the run must keep its size, as a sentence, if it must.
         wants_other_size: This rank exits, because the trainer cannot run at the present size.
+        is_doubling: It does so only because ``batches`` has just grown.
         is_saving: It writes a checkpoint, so it must not be killed for being slow.
     """
 
@@ -34,6 +35,7 @@ class TrainerProgress:
     is_growing: bool = False
     size_reason: str = ""
     wants_other_size: bool = False
+    is_doubling: bool = False
     is_saving: bool = False
 
 

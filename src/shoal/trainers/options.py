@@ -51,8 +51,7 @@ class TrainerOptions:
     @property
     def held_batch(self) -> int | None:
         """The global batch that the user has given. A growing one ends at it."""
-        is_held = isinstance(self.policy, Constant | Split | Growing)
-        return vars(self.policy)["samples"] if is_held else None
+        return self.policy.samples if isinstance(self.policy, Constant | Split | Growing) else None
 
     @property
     def growth(self) -> Growing | None:

@@ -14,7 +14,7 @@ import math
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from shoal.trainers.options import TrainerOptions
 
@@ -42,8 +42,16 @@ class Length:
     is_in_steps: bool = False
 
 
+class Position(NamedTuple):
+    """Where a step is. ``step`` counts the trainer's steps before it, and ``index`` those of its epoch."""
+
+    step: int
+    epoch: int
+    index: int  # pyright: ignore[reportIncompatibleMethodOverride]
+
+
 class SampleProgress:
-    """An ``index`` counts the steps that an epoch has finished, and a ``step`` those of the training.
+    """Its methods take the fields of a :class:`Position`.
 
     Args:
         stored: The :meth:`state_dict` of the checkpoint, if there is one.
@@ -101,8 +109,8 @@ class SampleProgress:
 
     # The position
 
-    def resume(self, index: int, *, can_shift: bool) -> int:
-        """Convert the checkpoint's index. Without a shift, less than a step's batches are trained again."""
+    def resume(self, index: int, *, can_shift: bool, least: int = 0) -> int:
+        """Convert the checkpoint's index. Without a shift, it is rounded down, but not below ``least``."""
         assert self._stored is not None
         old, self.shift = self._stored["batches"], self._stored["shift"]
         if old == self.batches:
@@ -111,9 +119,14 @@ class SampleProgress:
         index = math.ceil(position / self.batches)
         self.shift = index * self.batches - position
         if self.shift and not can_shift:
-            index, self.shift = max(1, index - 1), 0
+            index, self.shift = max(least, index - 1), 0
         self._earlier_start = {index - 1: start}
         return index
+
+    def convert_reference_steps(self, steps: int) -> tuple[int, int]:
+        """Return the epoch and the index after that many, as of a checkpoint that the script has given."""
+        epoch, index = divmod(steps, self._count_epoch_steps(self._plan.batches))
+        return epoch, index * self._plan.batches // self.batches
 
     def end_epoch(self) -> None:
         self.shift = 0
@@ -137,13 +150,17 @@ class SampleProgress:
         length, growth = self.length, self._options.growth
         assert length.steps is not None
         if length.is_in_steps:
-            return float(
-                growth.share_at_step(step, length.steps) if growth else step / length.steps
-            )
+            steps = self._count_spanned_steps()
+            return float(growth.share_at_step(step, steps) if growth else step / steps)
         assert length.epoch_batches is not None
         epochs, batches = self._find_end()
         total = epochs * length.epoch_batches + batches
         return (epoch * length.epoch_batches + self.locate(index)) / total
+
+    def _count_spanned_steps(self) -> int:
+        """Return the steps over which a growth and a recorded schedule are spread."""
+        assert self.length.steps is not None
+        return self._options.overrides.schedule_steps or self.length.steps
 
     def _count_epoch_steps(self, batches: int) -> int:
         assert self.length.epoch_batches is not None
@@ -176,7 +193,9 @@ class SampleProgress:
         length, growth = self.length, self._options.growth
         if length.is_in_steps and growth is not None:
             assert length.steps is not None
-            return math.floor(length.steps * growth.share_at_step(step, length.steps))
+            return math.floor(
+                length.steps * growth.share_at_step(step, self._count_spanned_steps())
+            )
         if length.is_in_steps or length.epoch_batches is None:
             return step
         position, reference = self.locate(index), self._plan.batches
@@ -207,13 +226,16 @@ class SampleProgress:
             return 0
         assert length.steps is not None
         if length.is_in_steps:
-            samples = growth.batch_at_step(step, length.steps)
+            samples = growth.batch_at_step(step, self._count_spanned_steps())
         else:
             samples = growth.batch_at(self.measure_share(step, epoch, index))
         batches = samples // self._plan.local_batch
         if batches != self.batches and self.locate(index) % batches == 0:
             self._next_batches = batches
         return self._next_batches
+
+    def cancel_growth(self) -> None:
+        self._next_batches = 0
 
 
 def shift_batches[Batch](batches: Iterable[Batch], shift: int) -> Iterator[Batch]:

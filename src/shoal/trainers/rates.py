@@ -33,7 +33,7 @@ def choose_rule(options: TrainerOptions, optimizers: Sequence[Any], batch: int) 
     """Return the scaling rule. Unless the user says otherwise, the script's rate is for ``batch``."""
     text, own = options.overrides.scaling, options.scaling
     optimizers = list(map(unwrap_optimizer, optimizers))
-    if text is None and own is not None:
+    if text is None and own is not None and not options.overrides.schedule:
         for optimizer in optimizers:
             check_optimizer(own, optimizer)
         return own
@@ -64,7 +64,6 @@ class ScaledRates:
         self._rule = rule = choose_rule(options, optimizers, reference_batch)
         self._factor = overrides.lr_factor or 1.0
         self._schedule = overrides.schedule and RecordedSchedule.from_dict(overrides.schedule)
-        self._schedule_steps = overrides.schedule_steps or overrides.max_steps or 1
         if self._schedule:
             _check_default_lrs(self._schedule, optimizers)
             extend_one_cycle()
@@ -109,7 +108,7 @@ class ScaledRates:
                 progress.measure_share(*place),
                 progress.measure_share(step + 1, epoch, index + 1),
             )
-            self._share = sum(ends) / 2 * (progress.length.steps or 0) / self._schedule_steps
+            self._share = sum(ends) / 2
         if self._at is None:
             self._committed = rule.init(at) if self._committed is None else self._committed
         elif self._at.step != at.step:

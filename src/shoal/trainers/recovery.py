@@ -236,19 +236,20 @@ class Recovery:
     def forget_point(self) -> None:
         self._reached = None
 
-    def start_step(self, *, is_leaving: bool = False) -> bool:
+    def start_step(self, *, is_restart_planned: bool = False) -> bool:
         """After the point of a step's start, write a checkpoint if one is due. Return whether one was."""
         assert self._reached is not None
         point = self._reached.point
-        self._is_leaving = is_leaving or any(mark["wishes"]["leave"] for mark in point.marks)
-        if not (self._is_leaving or point.marks[0]["wishes"]["save"]):
+        self._is_leaving = any(mark["wishes"]["leave"] for mark in point.marks)
+        restarts = is_restart_planned or self._is_leaving
+        if not (restarts or point.marks[0]["wishes"]["save"]):
             return False
-        if self._is_leaving:
+        if restarts:
             with self.interrupts.deferred():
                 self._write_replica(point)
         with nullcontext() if self.replica is None else self.replica.saving():
             # Rank 0's machine may be lost. With a bucket, every machine would upload its copy.
-            has_saved = self.save(is_on_all_disks=self._is_leaving or not worker_env.bucket_url)
+            has_saved = self.save(is_on_all_disks=restarts or not worker_env.bucket_url)
         self._awaits_losses = self._order(point)
         return has_saved
 

@@ -8,7 +8,7 @@ Each survivor keeps its newer weights (:mod:`.replicas`), and the samples since 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -51,6 +51,12 @@ def stop_averaging(wrapper: nn.Module, stack: ExitStack) -> None:
         stack.enter_context(ddp.no_sync())
         stack.callback(setattr, ddp, "broadcast_buffers", ddp.broadcast_buffers)
         ddp.broadcast_buffers = False
+
+
+def _copy_to_host(row: Tensor, statistics: Mapping[str, Tensor]) -> _Weights:
+    return row.to("cpu", copy=True), {
+        n: each.to("cpu", copy=True) for n, each in statistics.items()
+    }
 
 
 class Rounds:
@@ -126,20 +132,37 @@ class Rounds:
                 _log.warning("%s", warning)
         self._admit(has_own_replica=False)
 
-    def load(self, directory: Path, step: int) -> None:
-        """Continue from a checkpoint's folder, whose weights and optimizers are loaded. Collective."""
-        driver = self._driver
+    def load(self, directory: Path, step: int, *, is_final: bool) -> None:
+        """Continue from a checkpoint's folder, whose weights and optimizers are loaded. Collective.
+
+        Args:
+            is_final: The weights are the output of a finished training, and must stay.
+        """
+        driver, own = self._driver, None
         with file_events.unobserved():
-            driver.load_state_dict(torch.load(directory / STATE_FILE, "cpu", weights_only=True))
-            own = self._replicas.take(step, driver.totals.count)
+            self._load_state(directory / STATE_FILE)
+            if not is_final:
+                own = self._replicas.take(step, driver.totals.count)
         if own is not None:
-            device = driver.flat.flat.device
-            self._write_weights((own["row"].to(device), own["statistics"]))
+            self._write_weights((own["row"], own["statistics"]))
             for optimizer, state in zip(self._optimizers, own["optimizers"], strict=True):
                 optimizer.load_state_dict(optimizer.state_dict() | {"state": state})
-            driver.load_row_state(own["rule"])
-        self._admit(has_own_replica=own is not None)
+        if own is not None or is_final:
+            driver.load_row_state(own["rule"] if own else {})
+        self._admit(has_own_replica=own is not None or is_final)
         self._are_replicas_equal = not any(self._peers.gather(own is not None))
+
+    def _load_state(self, file: Path) -> None:
+        """Each disk has a survivor's, and those may have been a step or a round apart. Take rank 0's."""
+        driver = self._driver
+        driver.load_state_dict(torch.load(file, "cpu", weights_only=True))
+        counters = self._peers.gather((driver.steps, driver.since, driver.totals.count))
+        if len(set(counters)) > 1:
+            differs = counters[self._peers.rank] != counters[0]
+            path = file.with_suffix(".received") if differs else file
+            self._peers.send_file(0, path, is_receiver=differs)
+            if differs:
+                driver.load_state_dict(torch.load(path, "cpu", weights_only=True))
 
     def continue_released(self, state: dict[str, Any]) -> None:
         """Continue a rule that shoal 0.8 or earlier has stored, with one replica for all. Collective."""
@@ -208,8 +231,7 @@ class Rounds:
     # The output model
 
     def _read_weights(self) -> _Weights:
-        statistics = self._driver.auxiliary.read().statistics
-        return self._driver.flat.x.clone(), {name: row.clone() for name, row in statistics.items()}
+        return _copy_to_host(self._driver.flat.x, self._driver.auxiliary.read().statistics)
 
     @torch.no_grad()
     def _write_weights(self, weights: _Weights) -> None:
@@ -218,40 +240,49 @@ class Rounds:
         flat.write(weights[0])
         put_statistics(self._model, weights[1])
 
-    def _show_output(self) -> None:
+    @property
+    def _has_other_output(self) -> bool:
+        return not self._are_replicas_equal and self._peers.size > 1
+
+    def _show_output(self) -> _Weights:
         driver = self._driver
-        if not self._are_replicas_equal and self._peers.size > 1:
-            if self._output is None:
-                row, statistics = exchange_output(
-                    driver.default_output, driver, self._meet(), driver.steps
-                )
-                self._output = (
-                    row.clone(),
-                    {name: each.clone() for name, each in statistics.items()},
-                )
-            self._write_weights(self._output)
-        driver.flat.release()
+        if self._output is None:
+            which = driver.default_output
+            self._output = _copy_to_host(
+                *exchange_output(which, driver, self._meet(), driver.steps)
+            )
+        self._write_weights(self._output)
+        return self._output
 
     @contextmanager
     def showing_output(self) -> Iterator[None]:
-        """Give the model the rule's output weights for the block. Collective."""
-        if self._is_showing or self._has_ended:
+        """Give the model the rule's output weights for the block. Collective.
+
+        The replica then returns, except for the values that the block has changed, as by pruning.
+        """
+        flat = self._driver.flat
+        if self._is_showing or not self._has_other_output:
+            flat.release()
             yield
             return
-        own = self._read_weights()
+        row, statistics = self._read_weights()
+        shown = self._show_output()[0]
+        flat.release()
         self._is_showing = True
         try:
-            self._show_output()
             yield
         finally:
-            self._write_weights(own)
             self._is_showing = False
+            present = flat.x.cpu()
+            self._write_weights((torch.where(present == shown, row, present), statistics))
 
     def finish(self) -> None:
         """Leave the output weights in the model. Collective."""
         self._has_ended = True
         self._output = None
-        self._show_output()
+        if self._has_other_output:
+            self._show_output()
+        self._driver.flat.release()
         self._are_replicas_equal = True
         if (early := self._driver.early) is not None:
             early.wait()

@@ -27,7 +27,7 @@ from shoal.trainers.files import find_run_files
 from shoal.trainers.interrupts import Interrupted
 from shoal.trainers.marks import Mark
 from shoal.trainers.options import TrainerOptions
-from shoal.trainers.progress import SampleProgress
+from shoal.trainers.progress import Position, SampleProgress
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Recovery, Saved, ScriptRun
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ class RestartedTraining[P: SizePlan]:
         stored = saved and saved.point.common["progress"]
         self._progress = SampleProgress(options, plan, run.peers.size, stored)
         self._rates: ScaledRates | None = None
-        self._until_updated = stack.enter_context(ExitStack())
+        self._while_scaled = stack.enter_context(ExitStack())
         self._rounds: Rounds | None = None
         self._await_wishes: Callable[[], bool] = lambda: False
         self._step_rate = 0.0
@@ -138,8 +138,8 @@ class RestartedTraining[P: SizePlan]:
         """Return the updates of this training."""
         raise NotImplementedError
 
-    def _find_position(self) -> tuple[int, int]:
-        """Return the epoch, and how many of its steps precede the present one."""
+    def _find_position(self) -> Position:
+        """Return that of the present step."""
         raise NotImplementedError
 
     def _list_optimizers(self) -> list[Any]:
@@ -177,6 +177,8 @@ class RestartedTraining[P: SizePlan]:
         plan, size, progress = self._plan, self._peers.size, trainer_link.progress
         plan.size_reason = plan.size_reason or reason
         self._check_held_batch()
+        if self._options.changes_batch and self._saved is not None and self._saved.is_past:
+            return  # It takes no step, and a later training has its own batch.
         progress.batches = self._progress.batches
         progress.local_batch = plan.local_batch
         progress.most_workers = self._progress.count_most_workers()
@@ -276,17 +278,16 @@ class RestartedTraining[P: SizePlan]:
         )
         return min(last or end, end) if end else last
 
-    def _plan_rates(self, epoch: int, index: int) -> None:
+    def _plan_rates(self, position: Position) -> None:
         if self._rates is not None:
             batch = self._count_rate_samples(self._progress.batches, self._peers.size)
-            step, optimizer = self._count_own_steps(), self._list_optimizers()[0]
-            self._rates.plan_step(self._progress, (step, epoch, index), batch, optimizer)
+            self._rates.plan_step(self._progress, position, batch, self._list_optimizers()[0])
 
     def _scale_update(self, optimizer: Any) -> None:
-        """Give the optimizers their rates until ``_until_updated`` closes."""
+        """Give the optimizers their rates until ``_while_scaled`` closes."""
         if self._rates is not None:
-            self._until_updated.close()
-            self._until_updated.enter_context(self._rates.showing(self._list_optimizers()))
+            self._while_scaled.close()
+            self._while_scaled.enter_context(self._rates.showing(self._list_optimizers()))
             self._rates.correct_momentum(optimizer)
         if self._rounds is not None:
             self._step_rate = float(optimizer.param_groups[0].get("lr") or 0.0)
@@ -316,34 +317,41 @@ class RestartedTraining[P: SizePlan]:
 
     def _start_step(self, reach: Callable[[], None], note_checkpoint: Callable[[], None]) -> None:
         """Have the framework ``reach`` the step's start, and save or exit there if that is due."""
-        recovery, rounds = self._recovery, self._rounds
-        step, (epoch, index) = self._count_own_steps(), self._find_position()
+        recovery, rounds, position = self._recovery, self._rounds, self._find_position()
         recovery.losses = []
-        if batches := self._progress.plan_growth(step, epoch, index):
-            # The supervisor can start the further workers during the save.
+        # A checkpoint is not written twice, so that of this step would keep its old batch.
+        batches = 0 if self._is_saved_step() else self._progress.plan_growth(*position)
+        if batches:  # The supervisor can start the further workers during the save.
             trainer_link.progress.batches = batches
             trainer_link.flush()
-        is_leaving = bool(batches)
+        is_wished = False
         if rounds is not None:
-            last = self._predict_last_step(step, epoch, index)
-            rounds.begin(last and last - step)
+            last = self._predict_last_step(*position)
+            rounds.begin(last and last - position.step)
             # The answer has travelled during the last step, so that no step waits for the link.
-            is_leaving |= self._await_wishes()
+            is_wished = self._await_wishes()
             self._await_wishes = self._peers.start_any(recovery.interrupts.wants_leave)
-            if is_leaving:
+            if is_wished or batches:
                 rounds.end_period()
-        if is_leaving or self._marks_step:
+        if is_wished or batches or self._marks_step:
             reach()
-            if recovery.start_step(is_leaving=is_leaving):
+            if has_saved := recovery.start_step(is_restart_planned=bool(batches)):
                 note_checkpoint()
-            if batches:
-                trainer_link.progress.wants_other_size = True
+            if batches and has_saved:
+                trainer_link.progress.wants_other_size = trainer_link.progress.is_doubling = True
                 recovery.exit()
             if rounds is not None and recovery.is_leaving:
                 recovery.exit()
-        self._plan_rates(epoch, index)
+        if batches:  # Its save has failed.
+            self._progress.cancel_growth()
+            trainer_link.progress.batches = self._progress.batches
+        self._plan_rates(position)
         if rounds is not None:
             rounds.begin_step()
+
+    def _is_saved_step(self) -> bool:
+        point = self._saved and self._saved.point
+        return bool(point and point.step == self._count_steps() and point.place >= Place.START)
 
     def _run_watched(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a pass. In a process's first step, follow its collectives until :meth:`_note_loss`."""
@@ -410,7 +418,7 @@ class RestartedTraining[P: SizePlan]:
                 try:
                     yield
                 except Exception:
-                    self._until_updated.close()
+                    self._while_scaled.close()
                     self._until_update.close()
                     if self._peers.has_lost_rank():
                         recovery.hand_over()
@@ -454,7 +462,8 @@ class RestartedTraining[P: SizePlan]:
         """Call it once the point is restored for the last time."""
         assert self._saved is not None
         if self._rounds is not None:
-            self._rounds.load(self._saved.tree / FRAMEWORK, point.step)
+            is_final = point.place is Place.FINISH
+            self._rounds.load(self._saved.tree / FRAMEWORK, point.step, is_final=is_final)
 
     def _keep_released_order(self, order: StoredOrder | None) -> None:
         self._plan.order = order

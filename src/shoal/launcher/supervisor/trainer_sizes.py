@@ -86,7 +86,9 @@ class TrainerSizes:
             is_growing=latest.is_growing,
             size_reason=before.size_reason or report.size_reason,
         )
-        if report.wants_other_size and not report.is_growing:
+        if has_changed and self._facts.batches != before.batches:
+            self._refused.clear()
+        if report.wants_other_size and not report.is_doubling:
             self._refused.add(attempt.size)
         if attempt.has_stepped and attempt.size not in self._trained:
             is_first_other = set(self._trained) <= {self._first_size}

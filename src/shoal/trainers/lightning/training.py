@@ -46,6 +46,7 @@ from shoal.trainers.logs import locate_records
 from shoal.trainers.marks import Mark
 from shoal.trainers.objects import MODEL, ScriptObjects
 from shoal.trainers.options import read_options
+from shoal.trainers.progress import Position
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Saved, ScriptRun
 from shoal.trainers.tensors import list_gradients, write_gradients
 from shoal.trainers.training import RestartedTraining, open_training, wrap
@@ -157,9 +158,9 @@ class Training(RestartedTraining[plans.Plan]):
     def _count_own_steps(self) -> int:
         return self._trainer.global_step - self._earlier_steps
 
-    def _find_position(self) -> tuple[int, int]:
+    def _find_position(self) -> Position:
         steps = self._loop.batch_progress.current.completed // self._trainer.accumulate_grad_batches
-        return self._trainer.current_epoch, steps
+        return Position(self._trainer.global_step, self._trainer.current_epoch, steps)
 
     def _list_optimizers(self) -> list[Any]:
         return self._trainer.optimizers
@@ -247,6 +248,7 @@ class Training(RestartedTraining[plans.Plan]):
         if self._options.sync is not None:
             self._wrap(self._loop.val_loop, "run", self._run_on_output)
             self._wrap(trainer, "save_checkpoint", self._run_on_output)
+            self._wrap(self._loop, "_broadcast_sigterm_tensor", lambda _: None)  # in every batch
             # With manual optimization, it would prepare DDP's sums in spite of `no_sync`.
             self._wrap(trainer.strategy, "pre_backward", lambda *_: None)
         return run_stage()
@@ -292,7 +294,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._report_steps()
 
     def _report_steps(self) -> None:
-        last = self._predict_last_step(self._trainer.global_step, *self._find_position())
+        last = self._predict_last_step(*self._find_position())
         self._report_start(last - self._earlier_steps if last else 0)
 
     def _check_size(self) -> None:
@@ -314,7 +316,7 @@ class Training(RestartedTraining[plans.Plan]):
         if self._pending is not None:
             return self._enter_epoch_again(self._pending, begin)
         self._progress.end_epoch()
-        self._plan_rates(self._trainer.current_epoch, 0)
+        self._plan_rates(self._find_position()._replace(index=0))
         begin()
 
     def _run_epoch(self, run: Callable[..., None], *args: Any) -> None:
@@ -362,8 +364,8 @@ class Training(RestartedTraining[plans.Plan]):
         count = 1
         is_paced = interval == "step" and not update_plateau_schedulers
         if is_paced and not self._trainer.fit_loop._should_accumulate():
-            place = self._count_own_steps() - 1, *self._find_position()
-            count = self._progress.count_scheduler_steps(*place)
+            steps, epoch, index = self._find_position()  # It has counted this update.
+            count = self._progress.count_scheduler_steps(steps - 1, epoch, index)
         for _ in range(count):
             step(interval, update_plateau_schedulers)
 
@@ -430,13 +432,15 @@ class Training(RestartedTraining[plans.Plan]):
         self, backward: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any
     ) -> Any:
         self._note_loss(loss)
-        return backward(loss, *args, **kwargs)
+        result = backward(loss, *args, **kwargs)
+        # Before a loss scaler looks for an overflow, so that all ranks find the same.
+        if self._rounds is not None and not self._trainer.fit_loop._should_accumulate():
+            self._rounds.reduce_gradients(self._count_worker_samples())
+        return result
 
     def _await_update(
         self, run_hooks_and_clip: Callable[..., None], model: Any, optimizer: Any
     ) -> None:
-        if self._rounds is not None:
-            self._rounds.reduce_gradients(self._count_worker_samples())
         run_hooks_and_clip(model, optimizer)
         self._updates += 1
         if self._rounds is not None:
@@ -466,7 +470,7 @@ class Training(RestartedTraining[plans.Plan]):
         if self._is_repeating:
             return self._end_repeated_batch(closure)
         result = step(optimizer, closure, *args, **kwargs)
-        self._until_updated.close()
+        self._while_scaled.close()
         marks = self._marks
         can_go_on = self._updates == 1 and all(mark["update"]["outputs"] for mark in marks)
         if can_go_on and not self._is_sharded and self._rounds is None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch.distributed.tensor import DTensor
 
+from shoal._support import private_names
 from shoal._support.created_files import digest_arguments
 from shoal.errors import UsageError
 from shoal.trainers.options import TrainerOptions
@@ -30,6 +31,7 @@ class Plan(SizePlan):
         steps: Those of an epoch and of the whole training, once they are known.
         checkpoint, state: The script's own ``resume_from_checkpoint``, and its ``trainer_state.json``.
         extra_steps: Those that shoal 0.8 or earlier has added to the training, with smaller batches.
+        least_epochs: Those that it needs after such a release's steps with larger batches.
     """
 
     command: str
@@ -38,6 +40,7 @@ class Plan(SizePlan):
     checkpoint: str | None = None
     state: str | None = None
     extra_steps: int = 0
+    least_epochs: int = 0
 
     @property
     def batches(self) -> int:
@@ -89,6 +92,8 @@ def explain_fixed_size(trainer: Any, *, has_replicas: bool) -> str:
         return "Several of the trainer's ranks share each batch."
     if trainer.accelerator.split_batches:
         return "The trainer splits each batch among its ranks."
+    for names in private_names.TRL_TRAINERS:
+        names.check_if_imported()
     if hasattr(trainer, "_buffered_inputs"):
         return "The trainer keeps each rank's batches between steps."
     return ""

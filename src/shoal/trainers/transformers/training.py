@@ -34,7 +34,7 @@ from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark
 from shoal.trainers.options import read_options
-from shoal.trainers.progress import Length
+from shoal.trainers.progress import Length, Position
 from shoal.trainers.readings import set_batch_sampler
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Saved, ScriptRun
 from shoal.trainers.tensors import list_gradients, write_gradients
@@ -131,6 +131,8 @@ class Training(RestartedTraining[plans.Plan]):
             self._wrap(trainer, "_get_learning_rate", self._read_applied_rate)
         if self._options.sync is not None:
             self._wrap(trainer, "evaluate", self._run_on_output)
+            self._wrap(trainer, "predict", self._run_on_output)
+            self._wrap(trainer.callback_handler, "on_save", self._run_on_output)
             self._stack.enter_context(patching(trainer.args, average_tokens_across_devices=False))
         if saved is not None and saved.point.place is not Place.BEGIN:
             self._check_sharding(saved.point.common["is_sharded"])
@@ -224,19 +226,30 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _measure_length(self, measure: Callable[..., Any], args: Any, loader: Any) -> Any:
         """While the batch may change, the trainer plans its schedules for the reference steps."""
-        epochs, *others, epoch_batches, max_steps = measure(args, loader)
+        epochs, epoch_steps, *others, epoch_batches, max_steps = measure(args, loader)
         total = epoch_batches * self._peers.size if has_length(loader) else None
         if self._first_batches is not None:
             total = self._first_batches.count_first_batches()
-        if self._options.changes_batch and args.max_steps > 0:
-            # The steps before the restart may have taken more epochs than these would.
-            epochs += self._saved.point.common.get("position", [0])[0] + 1 if self._saved else 0
+        if args.max_steps > 0 and total is not None:
+            epochs = max(epochs, self._count_needed_epochs(epoch_steps, max_steps))
         elif self._options.changes_batch and total is not None:
             max_steps = math.ceil(args.num_train_epochs * math.ceil(total / self._plan.batches))
         self._progress.length = Length(
             epoch_batches=total, steps=max_steps, is_in_steps=args.max_steps > 0
         )
-        return epochs, *others, epoch_batches, max_steps
+        return epochs, epoch_steps, *others, epoch_batches, max_steps
+
+    def _count_needed_epochs(self, epoch_steps: int, max_steps: int) -> int:
+        """Earlier steps with a larger batch have taken more epochs than the loop would give them."""
+        plan, saved = self._plan, self._saved
+        if self._released is not None and self._migration is not None:
+            position, step = self._released.position, self._migration.step
+            if step < position.epoch * epoch_steps + position.batches // self._progress.batches:
+                plan.least_epochs = position.epoch + 1 + math.ceil((max_steps - step) / epoch_steps)
+        elif self._options.changes_batch and saved and saved.point.place is not Place.BEGIN:
+            epoch, step = saved.point.common["position"][0], saved.point.step - self._run.steps
+            return epoch + 1 + math.ceil((max_steps - step) / epoch_steps)
+        return plan.least_epochs
 
     def _choose_position(
         self,
@@ -259,8 +272,12 @@ class Training(RestartedTraining[plans.Plan]):
             return self._choose_released_position(self._migration.step, epoch_steps)
         if saved is None or saved.point.place is Place.BEGIN:
             epoch, skipped = create_state(max_steps, epoch_steps, epochs, checkpoint, *args)
+            step = self._count_own_steps()
+            if step and self._options.growth and self._progress.length.epoch_batches:
+                epoch, index = self._progress.convert_reference_steps(step)
+                skipped = index * accumulation
             self._epoch, self._index = epoch - 1, skipped // accumulation
-            self._set_last_step(self._count_own_steps(), epoch, self._index)
+            self._set_last_step(step, epoch, self._index)
             return epoch, skipped
         if plan.state is not None:
             with file_events.unobserved():
@@ -269,7 +286,8 @@ class Training(RestartedTraining[plans.Plan]):
         point = self._pending = saved.point
         epoch, index = point.common["position"]
         repeats = point.place in (Place.UPDATE, Place.END)
-        index = self._progress.resume(index + repeats, can_shift=self._first_batches is not None)
+        can_shift = self._first_batches is not None
+        index = self._progress.resume(index + repeats, can_shift=can_shift, least=repeats)
         step = point.step - self._run.steps
         self._set_last_step(step, epoch, index)
         self._index = index - repeats
@@ -429,7 +447,7 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _note_update(self) -> None:
         trainer = self._trainer
-        self._until_updated.close()
+        self._while_scaled.close()
         self._is_first_step &= self._is_muted
         if (point := self._pending) is not None:
             self._until_update.close()
@@ -449,13 +467,15 @@ class Training(RestartedTraining[plans.Plan]):
     def _pace_scheduler(self) -> None:
         """The loop is about to step its scheduler once, unless that waits for a metric."""
         trainer = self._trainer
-        if self._is_muted or not self._options.changes_batch:
+        if self._is_muted or self._options.policy is None:
             return
-        steps = self._progress.count_scheduler_steps(
-            self._count_own_steps(), *self._find_position()
-        )
-        if steps != 1 and "metrics" not in inspect.signature(trainer.lr_scheduler.step).parameters:
-            paced = _PacedScheduler(trainer.lr_scheduler, steps)
+        steps = self._progress.count_scheduler_steps(*self._find_position())
+        if "metrics" in inspect.signature(trainer.lr_scheduler.step).parameters:
+            return
+        paced = _PacedScheduler(trainer.lr_scheduler, steps)
+        if self._rounds is not None and trainer.accelerator.optimizer_step_was_skipped:
+            self._until_step_end.callback(paced.step)  # Only this rank's loss may have overflowed.
+        elif steps != 1:
             self._until_step_end.enter_context(patching(trainer, lr_scheduler=paced))
 
     def _count_step(self) -> None:
@@ -494,6 +514,11 @@ class Training(RestartedTraining[plans.Plan]):
         else:
             self._files.begin()
         self._files.finish()
+        if self._trainer.is_fsdp_enabled:
+            from shoal.migrate.best_model import load_best_model
+
+            load = functools.partial(load_best_model, self._trainer)
+            self._wrap(self._trainer, "_load_best_model", load)
         return finalize(*args, **kwargs)
 
     # Marks
@@ -501,8 +526,8 @@ class Training(RestartedTraining[plans.Plan]):
     def _count_own_steps(self) -> int:
         return self._trainer.state.global_step
 
-    def _find_position(self) -> tuple[int, int]:
-        return self._epoch, self._index
+    def _find_position(self) -> Position:
+        return Position(self._count_own_steps(), self._epoch, self._index)
 
     def _list_optimizers(self) -> list[Any]:
         return [self._trainer.optimizer]
