@@ -74,9 +74,9 @@ def follow_command(command: str, workers: int) -> list[dict[str, float]]:
             logs = [run / "events.jsonl", *run.glob("logged/*")]
             reports = list_reports(row for log in logs for row in read(log))
             loss = {(step, name): v for step, name, v in reports}[summary["steps"], "val/loss"]
-        results.append(
-            {"loss": loss, "steps": summary["steps"], "samples": summary["samples_used"]}
-        )
+        # A trainer's run does not count its samples.
+        samples = summary["samples_used"] or summary["steps"] * summary["global_batch"]
+        results.append({"loss": loss, "steps": summary["steps"], "samples": samples})
     return results
 
 
