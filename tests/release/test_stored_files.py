@@ -109,6 +109,9 @@ def test_first_resume_compares_the_values_of_the_data(release, mode, monkeypatch
 def test_default_group_or_adapter_resumes(kind):
     unpack(f"run_{kind}", "0.3.0")
     expected = load_result("resumed_frameworks", "0.3.0")[kind]
+    if kind in ("lightning", "transformers"):
+        # Dropout now has the framework's draws. The runs of later releases, without it, compare the weights.
+        expected = [{key: each[key] for key in each.keys() - {"model"}} for each in expected]
     assert_matches(scenarios.resume_framework(kind), expected)
 
 

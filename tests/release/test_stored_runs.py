@@ -1,5 +1,6 @@
 """The runs that 0.5.0 and later releases stopped resume with all their state, also at another size."""
 
+import copy
 import json
 from pathlib import Path
 
@@ -66,14 +67,32 @@ def unpack_run(release, name):
         yield
 
 
+def expect_more_hooks(expected, accumulation):
+    """Return the recorded result as Lightning's own loop gives it with that accumulation.
+
+    It runs a batch's hooks for each of a step's batches. Up to 0.8, a rank's hooks saw only its own.
+    """
+    expected = copy.deepcopy(expected)
+    expected["first_step"] -= 1
+    for rank in expected["ranks"]:
+        rank.pop("own_sum", None)
+        if "attributes" in rank:
+            rank["attributes"][0] += (accumulation - 1) * sum(range(expected["first_step"], 36))
+    return expected
+
+
 def assert_resumes(release, name, **changes):
     result = stored_runs.resume(release, name, **changes)
+    launch, expected = stored_runs.RUNS[release][name], RESULTS[release][name]
+    first_size = 4 if "--world-size=4" in launch.first_options else launch.workers
+    accumulation = first_size // changes.get("workers", launch.workers)
+    if launch.is_trainer and "lightning" in launch.script and accumulation > 1:
+        expected = expect_more_hooks(expected, accumulation)
     # A run that ignored its checkpoint would end with the same result.
-    assert result["first_step"] == RESULTS[release][name]["first_step"]
+    assert result["first_step"] == expected["first_step"]
     # This run's weights grow to 31, which amplifies rounding. With the recording's torch 2.13 they are
     # exact, with its unvectorized kernels they differ by 3e-4, and with torch 2.16 by 2e-3.
     tolerance = 5e-3 if name == "sync_eamsgd" else 1e-5
-    expected = RESULTS[release][name]
     # 0.8 gave each rank consecutive batches of a round. Lightning's script repeats that, and gets its result.
     if name == "transformers_diloco":
         result, expected = (

@@ -112,6 +112,9 @@ class Migration:
         """Call it after the hooks of the first epoch's start. If they have run before, undo them."""
         trainer, released = self._trainer, self._released
         self._until_epoch.close()
+        # The loader with which `Trainer` skips batches does not reach the sampler of a resized run.
+        if set_epoch := getattr(trainer.callback_handler.train_dataloader, "set_epoch", None):
+            set_epoch(released.position.epoch)
         if released.position.batches:
             with patching(trainer.state, best_model_checkpoint=trainer.state.best_model_checkpoint):
                 self._load_state()
