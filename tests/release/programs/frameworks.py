@@ -29,6 +29,9 @@ class Regression(nn.Module):
         self.layers = nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.25), nn.Linear(4, 1))
 
     def forward(self, labels):
+        first = Path(f"first-weights-{os.getpid()}.pt")
+        if {"lightning", "transformers"} & set(sys.argv) and not first.exists():
+            torch.save(self.state_dict(), first)
         return {"loss": (self.layers(labels)[:, 0] - labels.sum(1)).square().mean()}
 
 

@@ -36,6 +36,9 @@ class Regression(nn.Module):
         self.layers = nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.25), nn.Linear(4, 1))
 
     def forward(self, labels):
+        first = Path(f"first-weights-{os.getpid()}.pt")
+        if {"lightning", "transformers"} & set(sys.argv) and not first.exists():
+            torch.save(self.state_dict(), first)
         return {"loss": (self.layers(labels)[:, 0] - labels.sum(1)).square().mean()}
 
 
@@ -268,11 +271,14 @@ def transformers():
 
     from shoal.integrations.transformers import elastic
 
+    first_totals = []
+
     class Biases(TrainerCallback, ExportableState):
         def __init__(self):
             self.total = 0.0
 
         def on_step_end(self, args, state, control, model, **_):
+            first_totals.append(self.total)
             self.total += model.layers[2].bias.item()
             stop_when_recording(state.global_step)
 
@@ -295,7 +301,7 @@ def transformers():
     trainer = Trainer(Regression(), arguments, train_dataset=data, callbacks=[Biases()])
     elastic(trainer).train()
     logged = [[row["step"], row["loss"]] for row in trainer.state.log_history if "loss" in row]
-    return trainer.model, {"logged": logged, "total": trainer.pop_callback(Biases).total}
+    return trainer.model, {"logged": logged, "first_total": first_totals[0]}
 
 
 def accelerate():
