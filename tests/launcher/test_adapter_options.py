@@ -15,7 +15,7 @@ import {package} as L
 from {package}.cli import LightningCLI
 from {package}.demos.boring_classes import BoringModel
 
-cli = LightningCLI(BoringModel, args=["fit", "--config", "config.yaml"])
+cli = LightningCLI(BoringModel, args=["fit", "--config", "settings.yaml"])
 print("trained", type(cli.trainer.strategy).__name__, cli.trainer.global_step)
 """
 CONFIG = """
@@ -79,8 +79,9 @@ def test_under_plain_python_a_trainer_is_left_as_it_is(tmp_path):
     "launcher", [[], ["-m", "shoal", "run", "--workers=2", "--no-report"]], ids=["python", "shoal"]
 )
 def test_lightnings_cli_takes_the_strategy_by_its_path(tmp_path, package, launcher):
+    pytest.importorskip("jsonargparse")  # Lightning needs one before 5.
     (tmp_path / "train.py").write_text(CLI.format(package=package))
-    (tmp_path / "config.yaml").write_text(CONFIG)
+    (tmp_path / "settings.yaml").write_text(CONFIG)
     command = [sys.executable, *launcher, "train.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
