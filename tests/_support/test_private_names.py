@@ -27,7 +27,7 @@ CHECKED = set(re.findall(rf"\b{PRIVATE}", str([names.list_names() for names in D
 LISTED = CHECKED | set(" ".join(private_names.UNCHECKED.values()).split())
 # Keys and suffixes in shoal's own data.
 OWN_STRINGS = {"_nonfinite", "_rebuilt", "_steps", "_total", "_step"}
-OWN_STRINGS |= {"_internal_study_name", "_internal_trial_id"}
+OWN_STRINGS |= {"_internal_study_name", "_internal_trial_id", "_best_checkpoint_metric"}
 OWN_STRINGS |= {"_has_tensor_output", "_has_eval_loss", "_in_memory", "_dflt_"}
 # What precedes the private attributes of shoal's own objects that another module defines.
 OWN_OBJECT = re.compile(

@@ -267,9 +267,7 @@ def test_a_second_loader_does_not_put_the_output_model_into_a_training_step():
 
 
 def test_a_local_gather_beside_an_open_loader_warns(monkeypatch, caplog):
-    monkeypatch.setattr(
-        "shoal.ports.accelerate.collectives.count_start_workers", lambda: 2
-    )
+    monkeypatch.setattr("shoal.ports.accelerate.collectives.count_start_workers", lambda: 2)
     accelerator, *_, validation, _ = prepare({})
     batches = iter(validation)
     assert len(accelerator.gather_for_metrics(next(batches)[0])) == 4

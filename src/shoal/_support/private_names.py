@@ -216,7 +216,7 @@ RESTARTED_TRAINER = (
             "trainer:Trainer": "_finalize_training _get_grad_norm _get_learning_rate "
             "_get_num_items_in_batch _globalstep_last_logged _run_epoch "
             "_init_training_state _load_from_checkpoint _load_optimizer_and_scheduler _save_checkpoint "
-            "_total_loss_scalar _tr_loss _train_batch_size",
+            "_load_best_model _load_rng_state _total_loss_scalar _tr_loss _train_batch_size",
             "trainer:": "skip_first_batches",
             "training_args:TrainingArguments": "_setup_devices",
         },
@@ -233,7 +233,8 @@ RESTARTED_TRAINER = (
 _RESTARTED_LIGHTNING = PrivateNames(
     "lightning.pytorch",
     {
-        "callbacks:ModelCheckpoint": "_last_checkpoint_saved _last_time_checked _link_checkpoint",
+        "callbacks:ModelCheckpoint": "_last_checkpoint_saved _last_global_step_saved "
+        "_last_time_checked _link_checkpoint",
         "callbacks:Timer": "_end_time _offset _start_time",
         "core:LightningModule": "_current_fx_name _metric_attributes _trainer",
         "loggers:CSVLogger": "_experiment _root_dir _save_dir _version",
@@ -246,12 +247,15 @@ _RESTARTED_LIGHTNING = PrivateNames(
         "loops.training_epoch_loop:_TrainingEpochLoop": "_results _should_check_val_fx _warning_cache",
         "plugins:Precision": "_after_closure",
         "strategies:DDPStrategy": "_ddp_kwargs _start_method",
+        "strategies:ModelParallelStrategy": "_data_parallel_size",
         "strategies:Strategy": "_configure_launcher _optimizers",
         "trainer.call:": "_call_callback_hooks",
         "trainer:Trainer": "_accelerator_connector _checkpoint_connector _data_connector "
         "_logger_connector _run _run_stage _signal_connector",
         "trainer.connectors.callback_connector:_CallbackConnector": "_default_root_dir",
-        "trainer.connectors.checkpoint_connector:_CheckpointConnector": "_ckpt_path",
+        "trainer.connectors.checkpoint_connector:_CheckpointConnector": "_ckpt_path _loaded_checkpoint",
+        "trainer.connectors.data_connector:_DataConnector": "_prepare_dataloader",
+        "trainer.connectors.logger_connector:_LoggerConnector": "_callback_metrics _logged_metrics",
         "trainer.connectors.logger_connector.result:": "_Metadata _Sync",
         "trainer.connectors.logger_connector.result:_Sync": "_should",
         "trainer.connectors.logger_connector.result:_ResultMetric": "_computed _forward_cache",
@@ -353,6 +357,7 @@ UNCHECKED = {
     "Without it, only an import in another thread is taken as finished.": "_initializing",
     "Without it, Python warns that a signal has ended its resource tracker.": "_IGNORED_SIGNALS",
     "Without it, a restart reads the batches that it would have skipped.": "_sampler_iter",
+    "The migration restores this count of TRL's only where a trainer has it.": "_total_train_tokens",
     "It is a convention of samplers, and of no one library.": "_epoch",
 }
 """The other names, by the reason why they need no check."""

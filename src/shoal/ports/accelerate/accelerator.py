@@ -164,7 +164,7 @@ class Accelerator(FleetAccelerator):
         self._is_fast_forwarding = False
 
     @property
-    def num_processes(self) -> int:
+    def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         """That of the start. In a split batch it is the present number, by which a loss may be scaled."""
         if self._step is not None and self._run is not None and self._run.mode.is_split:
             return self._run.count_shares(self._step)[1]
@@ -278,7 +278,7 @@ class Accelerator(FleetAccelerator):
         if isinstance(data_loader, PreparedLoader):
             return data_loader
         with patching(self, processes=1):  # Accelerate would shard the loader.
-            whole = super().prepare_data_loader(data_loader, *args, **kwargs)
+            whole: Any = super().prepare_data_loader(data_loader, *args, **kwargs)
         prepared = PreparedLoader(self, data_loader, whole)
         if self._train_loader is None:
             self._train_loader = prepared
