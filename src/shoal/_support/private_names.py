@@ -244,7 +244,8 @@ _RESTARTED_LIGHTNING = PrivateNames(
         "_last_train_dl_reload_epoch _last_val_time _should_accumulate _train_start_time",
         "loops.optimization.automatic:_AutomaticOptimization": "_skip_backward _training_step",
         "loops.progress:": "_BaseProgress",
-        "loops.training_epoch_loop:_TrainingEpochLoop": "_results _should_check_val_fx _warning_cache",
+        "loops.training_epoch_loop:_TrainingEpochLoop": "_broadcast_sigterm_tensor _results "
+        "_should_check_val_fx _warning_cache",
         "plugins:Precision": "_after_closure",
         "strategies:DDPStrategy": "_ddp_kwargs _start_method",
         "strategies:ModelParallelStrategy": "_data_parallel_size",
