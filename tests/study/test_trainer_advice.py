@@ -246,6 +246,8 @@ def test_lightning_is_judged_by_its_monitor_and_its_command_has_the_rates_of_the
     trial_rates, _ = repeat_as_trial(command, advice, "val/fit")
     assert 8 < len(trial_rates) < 128
     assert run_command(advice["command"]) == pytest.approx(trial_rates)
+    (last,) = json.loads(Path("runs/lit-1/summary.json").read_text())["evaluations"]
+    assert last["step"] == len(trial_rates) and last["scores"]["fit"] > advice["final_loss"]
 
 
 @pytest.mark.processes

@@ -97,7 +97,7 @@ def check_goal(
         "step": step,
         "previous_step": max((s for s, _ in values if step is not None and s < step), default=None),
         "predicted_steps": advice.get("predicted_steps") or _predict_steps(advice, trained),
-        "trained_steps": steps[-1]["step"] if steps else 0,
+        "trained_steps": (steps[-1] if steps else describe_trainer(events) or {}).get("step") or 0,
         "best": min(numbers, key=lambda value: direction * value, default=None),
         "reported": sorted({name for _, name, _ in reports}),
     }

@@ -28,6 +28,7 @@ from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
 from shoal.frameworks.attributes import patching
 from shoal.trainers import pickles
+from shoal.trainers.advised import follow_in_lightning
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators
 from shoal.trainers.lightning import devices
@@ -266,6 +267,8 @@ class Training(RestartedTraining[plans.Plan]):
             self._progress.length = plans.measure_length(trainer, total, self._plan.batches)
         if (end_step := self._options.overrides.end_step) is not None:
             self._loop.max_steps = self._earlier_steps + end_step
+        if (last_step := self._options.overrides.advised_end) is not None:
+            follow_in_lightning(trainer, self._earlier_steps + last_step, self._stack)
         self._apply_options(trainer.lightning_module, trainer.strategy.model)
         self._objects = states.find_objects(trainer, self._package)
         self._attributes = Attributes(self._objects, states.list_optimized(trainer))

@@ -29,7 +29,7 @@ from shoal._support import file_events, private_names
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.frameworks.attributes import patching
-from shoal.trainers import first_step
+from shoal.trainers import advised, first_step
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.generators import read_global_generators, write_global_generators
 from shoal.trainers.marks import Mark
@@ -106,6 +106,8 @@ class Training(RestartedTraining[plans.Plan]):
         """Set the trainer up for this size, and return the checkpoint that it has to resume from."""
         trainer, saved = self._trainer, self._saved
         self._fit_to_size()
+        if (last_step := self._options.overrides.advised_end) is not None:
+            advised.follow_in_transformers(trainer, last_step, self._stack)
         file_states = saved and [mark["files"] for mark in saved.point.marks]
         is_past = saved is not None and saved.is_past
         if (released := self._released) is not None:
