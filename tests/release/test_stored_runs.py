@@ -30,15 +30,25 @@ RESULTS["0.5.0"]["restart"]["totals"]["counts"] = {}
 RESULTS["0.5.0"]["lightning_manual"]["totals"]["steps"] += 9
 
 
-def keep_unaffected_values(rank):
-    """Return what does not depend on which rank trains which of a round's samples after the stop."""
-    step_sum, scores, evaluation_count = rank["attributes"]
-    kept = {name: rank[name] for name in ("best_model", "best_checkpoint", "patience")}
-    return kept | {
-        "attributes": [step_sum, evaluation_count],
-        "scores": [row[: 2 if row[0] <= 18 else 1] for row in scores],
-        "logged": [row if row[0] <= 18 else row[::2] for row in rank["logged"]],
-    }
+# The last step that `Trainer`'s own loop takes as 0.8 did.
+LAST_EQUAL_STEPS = {
+    # 0.8 gave each rank consecutive batches of a round. Lightning's script repeats that, and gets its result.
+    "transformers_diloco": 18,
+    # An adapter in the script did not pad an epoch's last step.
+    "transformers_adapter": 23,
+}
+
+
+def drop_later_losses(result, last_step):
+    """Leave out the final weights and the later losses. The steps, the rates and the best model stay."""
+    result = copy.deepcopy(result)
+    for rank in result["ranks"]:
+        del rank["model"]
+        scores = rank["attributes"][1] if "attributes" in rank else []
+        for row in (*rank["logged"], *scores):
+            if row[0] > last_step:
+                del row[1]
+    return result
 
 
 FORMATS = {
@@ -93,12 +103,8 @@ def assert_resumes(release, name, **changes):
     # This run's weights grow to 31, which amplifies rounding. With the recording's torch 2.13 they are
     # exact, with its unvectorized kernels they differ by 3e-4, and with torch 2.16 by 2e-3.
     tolerance = 5e-3 if name == "sync_eamsgd" else 1e-5
-    # 0.8 gave each rank consecutive batches of a round. Lightning's script repeats that, and gets its result.
-    if name == "transformers_diloco":
-        result, expected = (
-            each | {"ranks": list(map(keep_unaffected_values, each["ranks"]))}
-            for each in (result, expected)
-        )
+    if last_step := LAST_EQUAL_STEPS.get(name):
+        result, expected = (drop_later_losses(each, last_step) for each in (result, expected))
     stored_runs.assert_same_result(result, expected, tolerance=tolerance)
 
 
