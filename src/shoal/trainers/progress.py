@@ -19,7 +19,9 @@ from typing import Any, NamedTuple, Protocol
 from shoal.trainers.options import TrainerOptions
 
 
-class _Plan(Protocol):
+class Plan(Protocol):
+    """What a training's first start has fixed."""
+
     size: int
     local_batch: int
 
@@ -62,7 +64,7 @@ class SampleProgress:
     """
 
     def __init__(
-        self, options: TrainerOptions, plan: _Plan, size: int, stored: dict[str, Any] | None
+        self, options: TrainerOptions, plan: Plan, size: int, stored: dict[str, Any] | None
     ) -> None:
         self.length = Length()
         self.shift = 0
@@ -71,7 +73,7 @@ class SampleProgress:
         self._size = size
         self._stored = stored
         self._next_batches = 0
-        self._scheduled_steps: int | None = stored and stored["scheduled_steps"]
+        self._scheduled_steps: int | None = stored["scheduled_steps"] if stored else None
         # Where the step before a restart began, which may have had other batches.
         self._earlier_start: dict[int, int] = {}
 

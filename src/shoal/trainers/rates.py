@@ -63,8 +63,9 @@ class ScaledRates:
         overrides = options.overrides
         self._rule = rule = choose_rule(options, optimizers, reference_batch)
         self._factor = overrides.lr_factor or 1.0
-        self._schedule = overrides.schedule and RecordedSchedule.from_dict(overrides.schedule)
-        if self._schedule:
+        self._schedule: RecordedSchedule | None = None
+        if overrides.schedule:
+            self._schedule = RecordedSchedule.from_dict(overrides.schedule)
             _check_default_lrs(self._schedule, optimizers)
             extend_one_cycle()
         self._at: At | None = None

@@ -6,10 +6,10 @@ import functools
 import logging
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -27,12 +27,9 @@ from shoal.trainers.files import find_run_files
 from shoal.trainers.interrupts import Interrupted
 from shoal.trainers.marks import Mark
 from shoal.trainers.options import TrainerOptions
-from shoal.trainers.progress import Position, SampleProgress
+from shoal.trainers.progress import Position
 from shoal.trainers.recovery import FRAMEWORK, Place, Point, Recovery, Saved, ScriptRun
-
-if TYPE_CHECKING:
-    from shoal.trainers.rates import ScaledRates
-    from shoal.trainers.rounds import Rounds
+from shoal.trainers.rules import TrainingRules
 
 _log = logging.getLogger(__name__)
 _find_run = functools.cache(ScriptRun)
@@ -123,13 +120,9 @@ class RestartedTraining[P: SizePlan]:
         self._until_update = stack.enter_context(ExitStack())
 
         self._options = options
-        stored = saved and saved.point.common["progress"]
-        self._progress = SampleProgress(options, plan, run.peers.size, stored)
-        self._rates: ScaledRates | None = None
-        self._while_scaled = stack.enter_context(ExitStack())
-        self._rounds: Rounds | None = None
+        self._rules = TrainingRules(options, plan, run, saved and saved.point.common, stack)
+        self._progress = self._rules.progress
         self._await_wishes: Callable[[], bool] = lambda: False
-        self._step_rate = 0.0
         self._released = None if saved else run.open_released(stack)
         keep_order(stack, plan.order)
         stack.callback(self._close)
@@ -176,7 +169,7 @@ class RestartedTraining[P: SizePlan]:
         """
         plan, size, progress = self._plan, self._peers.size, trainer_link.progress
         plan.size_reason = plan.size_reason or reason
-        self._check_held_batch()
+        self._rules.check_held_batch(plan.size_reason)
         if self._options.changes_batch and self._saved is not None and self._saved.is_past:
             return  # It takes no step, and a later training has its own batch.
         progress.batches = self._progress.batches
@@ -198,24 +191,6 @@ class RestartedTraining[P: SizePlan]:
                 f"its rate from that, start a new run with all {plan.size} workers.",
             )
 
-    def _check_held_batch(self) -> None:
-        held, plan = self._options.held_batch, self._plan
-        if held is None:
-            return
-        stored = self._saved and self._saved.point.common["global_batch"]
-        if stored and stored != held:
-            raise UsageError(
-                f"The run's schedule and position count steps of {stored} samples, so it cannot resume "
-                f"with a global batch of {held}. Omit that option, or start a new run."
-            )
-        first_size = worker_env.first_size or self._peers.size
-        if plan.size_reason and self._progress.batches % first_size:
-            raise UsageError(
-                f"A global batch of {self._progress.batches * plan.local_batch} is not a multiple of "
-                f"{first_size} workers' batches of {plan.local_batch}, and the run cannot have another "
-                f"size. {plan.size_reason} Choose such a multiple."
-            )
-
     def _refuse_size(self, reason: str) -> NoReturn:
         trainer_link.progress.size_reason = reason
         trainer_link.progress.wants_other_size = True
@@ -230,94 +205,20 @@ class RestartedTraining[P: SizePlan]:
             )
         trainer_link.progress.size_reason = plan.size_reason = reason
 
-    # The papers' options
-
-    def _apply_options(self, model: nn.Module, wrapper: nn.Module) -> None:
-        """Call it when the trainer has its optimizers, and ``wrapper`` around its model."""
-        options, saved = self._options, self._saved
-        if options.growth is not None and self._progress.length.steps is None:
-            raise UsageError("A growing batch needs the length of the run. Pass --max-steps N.")
-        # Without their options, a restart does not import these modules.
-        if options.changes_rates:
-            from shoal.trainers.rates import ScaledRates
-
-            stored = saved and saved.point.common["rates_state"]
-            batch = self._count_rate_samples(self._plan.batches, self._plan.size)
-            self._rates = ScaledRates(options, self._list_optimizers(), batch, stored)
-        if options.sync is not None:
-            from shoal.trainers import rounds
-
-            if self._is_sharded:
-                raise UsageError(
-                    "A sync rule needs a whole replica on each rank, but the trainer shards its state. "
-                    "Omit one of the two."
-                )
-            rounds.stop_averaging(wrapper, self._stack)
-            self._rounds = self._recovery.replica = rounds.Rounds(
-                options, model, self._list_optimizers(), self._peers, self._run.trainings
-            )
-
-    def _describe_options(self) -> dict[str, Any]:
-        """Return their part of a point's common values."""
-        return {
-            "global_batch": self._plan.batches * self._plan.local_batch,
-            "progress": self._progress.state_dict(),
-            "rates_state": self._rates and self._rates.state_dict(),
-        }
-
-    def _count_rate_samples(self, batches: int, size: int) -> int:
-        """Return the samples behind an update. Under a sync rule they are one rank's, unless they grow."""
-        options = self._options
-        is_local = options.sync and options.sync.period is not None and options.growth is None
-        return max(1, batches * self._plan.local_batch // (size if is_local else 1))
-
-    def _predict_last_step(self, step: int, epoch: int, index: int) -> int | None:
-        last, end = (
-            self._progress.predict_last_step(step, epoch, index),
-            self._options.overrides.end_step,
-        )
-        return min(last or end, end) if end else last
-
-    def _plan_rates(self, position: Position) -> None:
-        if self._rates is not None:
-            batch = self._count_rate_samples(self._progress.batches, self._peers.size)
-            self._rates.plan_step(self._progress, position, batch, self._list_optimizers()[0])
-
-    def _scale_update(self, optimizer: Any) -> None:
-        """Give the optimizers their rates until ``_while_scaled`` closes."""
-        if self._rates is not None:
-            self._while_scaled.close()
-            self._while_scaled.enter_context(self._rates.showing(self._list_optimizers()))
-            self._rates.correct_momentum(optimizer)
-        if self._rounds is not None:
-            self._step_rate = float(optimizer.param_groups[0].get("lr") or 0.0)
-
-    def _count_worker_samples(self) -> int:
-        return max(1, self._progress.batches * self._plan.local_batch // self._peers.size)
-
-    def _end_local_step(self, *, is_last: bool) -> None:
-        """Under a sync rule, run a round if one is due."""
-        if self._rounds is not None:
-            loss = sum(float(each.sum()) for each in self._recovery.losses)
-            samples = self._count_worker_samples()
-            self._rounds.end_step(lr=self._step_rate, loss=loss, samples=samples, is_last=is_last)
-            trainer_link.progress.step = self._count_steps()
-
-    def _run_on_output(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Evaluate or save. Under a sync rule, the model has the rule's output weights meanwhile."""
-        with nullcontext() if self._rounds is None else self._rounds.showing_output():
-            return run(*args, **kwargs)
-
-    @property
-    def _marks_step(self) -> bool:
-        """Whether the ranks exchange marks after the last update."""
-        return self._rounds is None or self._rounds.has_met
-
     # A step
+
+    def _begin_rules(self, model: nn.Module, wrapper: nn.Module) -> None:
+        if self._options.sync is not None and self._is_sharded:
+            raise UsageError(
+                "A sync rule needs a whole replica on each rank, but the trainer shards its state. "
+                "Omit one of the two."
+            )
+        self._rules.begin(model, wrapper, self._list_optimizers)
+        self._recovery.replica = self._rules.rounds
 
     def _start_step(self, reach: Callable[[], None], note_checkpoint: Callable[[], None]) -> None:
         """Have the framework ``reach`` the step's start, and save or exit there if that is due."""
-        recovery, rounds, position = self._recovery, self._rounds, self._find_position()
+        recovery, rounds, position = self._recovery, self._rules.rounds, self._find_position()
         recovery.losses = []
         # A checkpoint is not written twice, so that of this step would keep its old batch.
         batches = 0 if self._is_saved_step() else self._progress.plan_growth(*position)
@@ -326,14 +227,14 @@ class RestartedTraining[P: SizePlan]:
             trainer_link.flush()
         is_wished = False
         if rounds is not None:
-            last = self._predict_last_step(*position)
+            last = self._rules.predict_last_step(position)
             rounds.begin(last and last - position.step)
             # The answer has travelled during the last step, so that no step waits for the link.
             is_wished = self._await_wishes()
             self._await_wishes = self._peers.start_any(recovery.interrupts.wants_leave)
             if is_wished or batches:
                 rounds.end_period()
-        if is_wished or batches or self._marks_step:
+        if is_wished or batches or self._rules.marks_step:
             reach()
             if has_saved := recovery.start_step(is_restart_planned=bool(batches)):
                 note_checkpoint()
@@ -345,7 +246,7 @@ class RestartedTraining[P: SizePlan]:
         if batches:  # Its save has failed.
             self._progress.cancel_growth()
             trainer_link.progress.batches = self._progress.batches
-        self._plan_rates(position)
+        self._rules.plan_rates(position)
         if rounds is not None:
             rounds.begin_step()
 
@@ -386,18 +287,22 @@ class RestartedTraining[P: SizePlan]:
             self._until_update.enter_context(self._recovery.interrupts.deferred())
             self._recovery.forget_point()
 
+    def _end_local_step(self, *, is_last: bool) -> None:
+        if self._rules.rounds is not None:
+            self._rules.end_step(self._recovery.losses, is_last=is_last)
+            trainer_link.progress.step = self._count_steps()
+
     def _save_finish(self, reach: Callable[[], None], note_checkpoint: Callable[[], None]) -> None:
         """Have the framework ``reach`` the training's end, and save it."""
-        if self._rounds is not None:
+        if self._rules.rounds is not None:
             self._await_wishes()
-            self._rounds.finish()
+            self._rules.rounds.finish()
         reach()
-        if not (self._released and self._released.is_past) and self._recovery.save(
-            is_on_all_disks=True
-        ):
+        is_past = self._released is not None and self._released.is_past
+        if not is_past and self._recovery.save(is_on_all_disks=True):
             note_checkpoint()
-            if self._rounds is not None:
-                self._rounds.remove_replicas()
+            if self._rules.rounds is not None:
+                self._rules.rounds.remove_replicas()
 
     # A failure
 
@@ -418,7 +323,7 @@ class RestartedTraining[P: SizePlan]:
                 try:
                     yield
                 except Exception:
-                    self._while_scaled.close()
+                    self._rules.unscale()
                     self._until_update.close()
                     if self._peers.has_lost_rank():
                         recovery.hand_over()
@@ -461,9 +366,9 @@ class RestartedTraining[P: SizePlan]:
     def _load_replica(self, point: Point) -> None:
         """Call it once the point is restored for the last time."""
         assert self._saved is not None
-        if self._rounds is not None:
+        if self._rules.rounds is not None:
             is_final = point.place is Place.FINISH
-            self._rounds.load(self._saved.tree / FRAMEWORK, point.step, is_final=is_final)
+            self._rules.rounds.load(self._saved.tree / FRAMEWORK, point.step, is_final=is_final)
 
     def _keep_released_order(self, order: StoredOrder | None) -> None:
         self._plan.order = order
@@ -476,10 +381,10 @@ class RestartedTraining[P: SizePlan]:
     def _continue_released_rules(self) -> None:
         """Call it once a released state is loaded for the last time."""
         assert self._released is not None
-        if self._rates is not None:
-            self._rates.continue_released(self._released.state.get("rule"))
-        if self._rounds is not None and (state := self._released.rounds):
-            self._rounds.continue_released(state)
+        if self._rules.rates is not None:
+            self._rules.rates.continue_released(self._released.state.get("rule"))
+        if self._rules.rounds is not None and (state := self._released.rounds):
+            self._rules.rounds.continue_released(state)
 
     def _say_left(self, own: dict[str, str]) -> None:
         left = {k: v for each in reversed(self._peers.gather(own)) for k, v in each.items()}

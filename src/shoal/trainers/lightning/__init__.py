@@ -41,14 +41,8 @@ def install_devices() -> None:
 def _wrap_trainer(package: Any, *, restarts: bool) -> None:
     create, fit = package.Trainer.__init__, package.Trainer.fit
 
-    def is_elastic() -> bool:
-        """A script that has called shoal itself makes the run elastic."""
-        return restarts and not worker_env.restarts_trainer
-
     @functools.wraps(create)  # LightningCLI reads the signature and the docstring.
     def create_on_workers(trainer: Any, *args: Any, **options: Any) -> None:
-        if is_elastic():
-            return create(trainer, *args, **options)
         if restarts and worker_env.replica_size > 1:
             sharding = importlib.import_module(f"{__name__}.sharding")
             options["strategy"] = sharding.choose_strategy(package, options.get("strategy", "auto"))
@@ -60,7 +54,7 @@ def _wrap_trainer(package: Any, *, restarts: bool) -> None:
         with ExitStack() as stack:
             if not restarts:
                 stack.enter_context(devices.training_on_workers(trainer, model, may_grow=False))
-            elif not is_elastic():
+            else:
                 # By name, because the launcher imports this module, and that one imports torch.
                 training = importlib.import_module(f"{__name__}.training")
                 stack.enter_context(training.restarting(trainer, model, package))

@@ -9,12 +9,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.state_dict import (
     get_optimizer_state_dict,
     set_optimizer_state_dict,
 )
+from torch.distributed.checkpoint.state_dict_loader import load
+from torch.distributed.checkpoint.state_dict_saver import save
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
@@ -122,19 +124,19 @@ def write_shards(trainer: Any, directory: Path) -> None:
     state: dict[str, Any] = {"weights": _list_shards(module)}
     if optimizer.state:  # For a new one, torch would take a step at a rate of 0, which Adam counts.
         state["optimizer"] = get_optimizer_state_dict(module, optimizer)["state"]
-    dcp.save(state, checkpoint_id=directory)
+    save(state, checkpoint_id=directory)
 
 
 def load_shards(trainer: Any, directory: Path) -> None:
     module, (optimizer,) = trainer.lightning_module, trainer.optimizers
     with file_events.unobserved():
-        names = dcp.FileSystemReader(directory).read_metadata().state_dict_metadata
+        names = FileSystemReader(directory).read_metadata().state_dict_metadata
         stepped = {name.removeprefix("optimizer.").rpartition(".")[0] for name in names}
         state: dict[str, Any] = {"weights": _list_shards(module)}
         if not any(name.startswith("optimizer.") for name in names):
-            dcp.load(state, checkpoint_id=directory)
+            load(state, checkpoint_id=directory)
             return
         own: Any = get_optimizer_state_dict(module, optimizer)
         state["optimizer"] = {name: each for name, each in own["state"].items() if name in stepped}
-        dcp.load(state, checkpoint_id=directory)
+        load(state, checkpoint_id=directory)
     set_optimizer_state_dict(module, optimizer, own | {"state": state["optimizer"]})

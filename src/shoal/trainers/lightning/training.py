@@ -247,8 +247,8 @@ class Training(RestartedTraining[plans.Plan]):
                 self._wrap(callback, "on_train_batch_start", self._log_rates)
                 self._wrap(callback, "on_train_epoch_start", self._log_rates)
         if self._options.sync is not None:
-            self._wrap(self._loop.val_loop, "run", self._run_on_output)
-            self._wrap(trainer, "save_checkpoint", self._run_on_output)
+            self._wrap(self._loop.val_loop, "run", self._rules.run_on_output)
+            self._wrap(trainer, "save_checkpoint", self._rules.run_on_output)
             self._wrap(self._loop, "_broadcast_sigterm_tensor", lambda _: None)  # in every batch
             # With manual optimization, it would prepare DDP's sums in spite of `no_sync`.
             self._wrap(trainer.strategy, "pre_backward", lambda *_: None)
@@ -269,7 +269,7 @@ class Training(RestartedTraining[plans.Plan]):
             self._loop.max_steps = self._earlier_steps + end_step
         if (last_step := self._options.overrides.advised_end) is not None:
             follow_in_lightning(trainer, self._earlier_steps + last_step, self._stack)
-        self._apply_options(trainer.lightning_module, trainer.strategy.model)
+        self._begin_rules(trainer.lightning_module, trainer.strategy.model)
         self._objects = states.find_objects(trainer, self._package)
         self._attributes = Attributes(self._objects, states.list_optimized(trainer))
         self._recovery.attributes = self._attributes
@@ -297,7 +297,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._report_steps()
 
     def _report_steps(self) -> None:
-        last = self._predict_last_step(*self._find_position())
+        last = self._rules.predict_last_step(self._find_position())
         self._report_start(last - self._earlier_steps if last else 0)
 
     def _check_size(self) -> None:
@@ -319,7 +319,7 @@ class Training(RestartedTraining[plans.Plan]):
         if self._pending is not None:
             return self._enter_epoch_again(self._pending, begin)
         self._progress.end_epoch()
-        self._plan_rates(self._find_position()._replace(index=0))
+        self._rules.plan_rates(self._find_position()._replace(index=0))
         begin()
 
     def _run_epoch(self, run: Callable[..., None], *args: Any) -> None:
@@ -353,7 +353,7 @@ class Training(RestartedTraining[plans.Plan]):
             has_only_ended_a_step = point is not None and point.place is Place.UPDATE
             self._is_first_step &= has_only_ended_a_step
             self._end_local_step(is_last=self._has_taken_last_step())
-            if self._marks_step and not self._is_sharded:
+            if self._rules.marks_step and not self._is_sharded:
                 self._reach(Place.END, self._exchange())
 
     def _has_taken_last_step(self) -> bool:
@@ -373,8 +373,8 @@ class Training(RestartedTraining[plans.Plan]):
             step(interval, update_plateau_schedulers)
 
     def _log_rates(self, log: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        assert self._rates is not None
-        with self._rates.showing(self._trainer.optimizers):
+        assert self._rules.rates is not None
+        with self._rules.rates.showing(self._trainer.optimizers):
             log(*args, **kwargs)
 
     @contextmanager
@@ -436,9 +436,8 @@ class Training(RestartedTraining[plans.Plan]):
     ) -> Any:
         self._note_loss(loss)
         result = backward(loss, *args, **kwargs)
-        # Before a loss scaler looks for an overflow, so that all ranks find the same.
-        if self._rounds is not None and not self._trainer.fit_loop._should_accumulate():
-            self._rounds.reduce_gradients(self._count_worker_samples())
+        if not self._trainer.fit_loop._should_accumulate():
+            self._rules.reduce_gradients()
         return result
 
     def _await_update(
@@ -446,7 +445,7 @@ class Training(RestartedTraining[plans.Plan]):
     ) -> None:
         run_hooks_and_clip(model, optimizer)
         self._updates += 1
-        if self._rounds is not None:
+        if self._rules.rounds is not None:
             self._outputs = None
             self._begin_local_update()
         elif self._updates == 1:
@@ -454,7 +453,7 @@ class Training(RestartedTraining[plans.Plan]):
             losses = [float(loss.sum()) for loss in self._recovery.losses]
             self._marks = self._exchange({"losses": losses, "outputs": self._dump_outputs()})
             self._begin_update(self._marks)
-        self._scale_update(optimizer)
+        self._rules.scale_update(optimizer)
 
     def _dump_outputs(self) -> bytes:
         """Return nothing if the step could not go on from them."""
@@ -473,10 +472,10 @@ class Training(RestartedTraining[plans.Plan]):
         if self._is_repeating:
             return self._end_repeated_batch(closure)
         result = step(optimizer, closure, *args, **kwargs)
-        self._while_scaled.close()
+        self._rules.unscale()
         marks = self._marks
         can_go_on = self._updates == 1 and all(mark["update"]["outputs"] for mark in marks)
-        if can_go_on and not self._is_sharded and self._rounds is None:
+        if can_go_on and not self._is_sharded and self._rules.rounds is None:
             # The marks lack the draws of an optimizer that rounds at random.
             generators = read_global_generators(self._device)
             if generators.items() <= marks[self._peers.rank]["present"].items():
@@ -523,7 +522,7 @@ class Training(RestartedTraining[plans.Plan]):
             "settings": states.read_settings(trainer, self._package, self._objects),
             "gathered": self._gathered,
             "is_sharded": self._is_sharded,
-            **self._describe_options(),
+            **self._rules.describe(),
             "epoch_steps": math.ceil((self._loop.batch_idx + 1) / trainer.accumulate_grad_batches),
         }
         point = Point(place, self._count_steps() + (place is Place.UPDATE), marks, common)

@@ -33,9 +33,6 @@ def _wrap_train(module: Any) -> None:
 
     @functools.wraps(train)
     def train_with_restarts(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        # A script that has called shoal itself makes the run elastic.
-        if not worker_env.restarts_trainer:
-            return train(trainer, *args, **kwargs)
         # By name, because the launcher imports this module, and that one imports torch.
         training = importlib.import_module(f"{__name__}.training")
         return training.run_training(train, trainer, *args, **kwargs)

@@ -132,9 +132,9 @@ class Training(RestartedTraining[plans.Plan]):
         if self._options.changes_rates:
             self._wrap(trainer, "_get_learning_rate", self._read_applied_rate)
         if self._options.sync is not None:
-            self._wrap(trainer, "evaluate", self._run_on_output)
-            self._wrap(trainer, "predict", self._run_on_output)
-            self._wrap(trainer.callback_handler, "on_save", self._run_on_output)
+            self._wrap(trainer, "evaluate", self._rules.run_on_output)
+            self._wrap(trainer, "predict", self._rules.run_on_output)
+            self._wrap(trainer.callback_handler, "on_save", self._rules.run_on_output)
             self._stack.enter_context(patching(trainer.args, average_tokens_across_devices=False))
         if saved is not None and saved.point.place is not Place.BEGIN:
             self._check_sharding(saved.point.common["is_sharded"])
@@ -318,7 +318,7 @@ class Training(RestartedTraining[plans.Plan]):
         return position.epoch, index * args.gradient_accumulation_steps
 
     def _set_last_step(self, step: int, epoch: int, index: int) -> None:
-        last_step = self._predict_last_step(step, epoch, index) or 0
+        last_step = self._rules.predict_last_step(Position(step, epoch, index)) or 0
         self._last_step = last_step + self._plan.extra_steps
         self._trainer.state.max_steps = self._last_step
 
@@ -333,7 +333,7 @@ class Training(RestartedTraining[plans.Plan]):
         run(**arguments | {"num_update_steps_per_epoch": epoch_steps})
 
     def _read_applied_rate(self, read: Callable[[], float]) -> float:
-        return read() if self._rates is None else self._rates.scale(read())
+        return read() if self._rules.rates is None else self._rules.rates.scale(read())
 
     # The callbacks
 
@@ -351,7 +351,7 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _begin_training(self) -> None:
         trainer = self._trainer
-        self._apply_options(trainer.model, trainer.model_wrapped)
+        self._begin_rules(trainer.model, trainer.model_wrapped)
         self._objects = states.find_objects(trainer, is_sharded=self._is_sharded)
         optimized = [each for group in trainer.optimizer.param_groups for each in group["params"]]
         self._attributes = self._recovery.attributes = Attributes(self._objects, optimized)
@@ -424,8 +424,8 @@ class Training(RestartedTraining[plans.Plan]):
     def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
         self._note_loss(loss)
         result = backward(loss, **kwargs)
-        if self._rounds is not None and self._trainer.accelerator.sync_gradients:
-            self._rounds.reduce_gradients(self._count_worker_samples())
+        if self._trainer.accelerator.sync_gradients:
+            self._rules.reduce_gradients()
         return result
 
     def _keep_norm(self, get_norm: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -440,16 +440,16 @@ class Training(RestartedTraining[plans.Plan]):
         norm = None if self._norm is None else float(self._norm)
         losses = [float(loss) for loss in self._recovery.losses]  # This waits for the sums.
         self._update = {"norm": norm, "losses": losses}
-        if self._rounds is None:
+        if self._rules.rounds is None:
             self._marks = self._exchange()
             self._begin_update(self._marks)
         else:
             self._begin_local_update()
-        self._scale_update(self._trainer.optimizer)
+        self._rules.scale_update(self._trainer.optimizer)
 
     def _note_update(self) -> None:
         trainer = self._trainer
-        self._while_scaled.close()
+        self._rules.unscale()
         self._is_first_step &= self._is_muted
         if (point := self._pending) is not None:
             self._until_update.close()
@@ -460,7 +460,7 @@ class Training(RestartedTraining[plans.Plan]):
         is_skipped = trainer.accelerator.optimizer_step_was_skipped
         self._common = self._common | {"update": (rates, is_skipped)}
         # The marks lack the draws of an optimizer that rounds at random.
-        if self._rounds is None:
+        if self._rules.rounds is None:
             generators = self._marks[self._peers.rank]["generators"]
             if read_global_generators(trainer.args.device) == generators:
                 self._reach(Place.UPDATE, self._marks)
@@ -475,7 +475,7 @@ class Training(RestartedTraining[plans.Plan]):
         if "metrics" in inspect.signature(trainer.lr_scheduler.step).parameters:
             return
         paced = _PacedScheduler(trainer.lr_scheduler, steps)
-        if self._rounds is not None and trainer.accelerator.optimizer_step_was_skipped:
+        if self._rules.rounds is not None and trainer.accelerator.optimizer_step_was_skipped:
             self._until_step_end.callback(paced.step)  # Only this rank's loss may have overflowed.
         elif steps != 1:
             self._until_step_end.enter_context(patching(trainer, lr_scheduler=paced))
@@ -493,13 +493,13 @@ class Training(RestartedTraining[plans.Plan]):
     def _end_step(self) -> None:
         if (point := self._pending) is not None:
             self._arrive(point)
-        elif self._marks_step and not self._is_sharded:
+        elif self._rules.marks_step and not self._is_sharded:
             self._reach(Place.END, self._exchange())
         self._index += 1
 
     def _record_save(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         with self._files.saving():
-            self._run_on_output(save, *args, **kwargs)
+            self._rules.run_on_output(save, *args, **kwargs)
 
     def _end_save(self) -> None:
         self._files.after_save()
@@ -550,7 +550,7 @@ class Training(RestartedTraining[plans.Plan]):
 
     def _reach(self, place: Place, marks: list[Mark]) -> None:
         common = self._common | {"plan": dict(vars(self._plan)), "is_sharded": self._is_sharded}
-        common |= self._describe_options() | {"last_step": self._last_step}
+        common |= self._rules.describe() | {"last_step": self._last_step}
         if place is Place.UPDATE:
             point = Point(place, self._count_steps() + 1, marks, common)
             self._recovery.reach(point, list_gradients(self._trainer.model))
