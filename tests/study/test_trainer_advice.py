@@ -268,6 +268,7 @@ def test_a_seed_decides_a_trial_however_often_it_is_evaluated(framework):
     with closing(TrialServer()) as server:
         script, facts = inspect_script(server, command, 10)
         assert (facts["global_batch"], facts["steps"], facts["samples"]) == (4, 128, 256)
+        assert framework == "lightning" or script.rate_arguments.are_flags
         assert train(1, [5]) == train(1, [1, 5]) != train(2, [5])
 
 

@@ -13,11 +13,18 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from shoal._support.import_watch import after_import
-from shoal.distributed.control.overrides import FRAMEWORKS
 from shoal.frameworks.packages import LIGHTNING_PACKAGES
 from shoal.study.scripts.process import TrialRequest
+from shoal.study.scripts.trainers.flags import watch_parsers
 
-_MODULES = {"transformers": ("transformers.trainer",), "lightning": LIGHTNING_PACKAGES}
+# For each of a framework's modules, the function that patches it.
+_INSTALLERS = {
+    "transformers": {
+        "transformers.training_args": "transformers_setup.watch_arguments",
+        "transformers.trainer": "transformers.install",
+    },
+    "lightning": dict.fromkeys(LIGHTNING_PACKAGES, "lightning.install"),
+}
 # An unedited script may expect torchrun's variables. With port 0, trials never compete for one.
 _ONE_RANK = {
     "RANK": "0",
@@ -34,17 +41,21 @@ def watch_trainers(request: TrialRequest, channel: Connection) -> None:
         os.environ.update(_ONE_RANK)
     environment: Mapping[str, str] = dict(os.environ)
 
-    def install(framework: str, module: Any) -> None:
+    def install(installer: str, module: Any) -> None:
         # By name, because these import torch.
-        trial = importlib.import_module(f"{__name__}.trial")
-        hooks = importlib.import_module(f"{__name__}.{framework}")
-        hooks.install(module, trial.open_trial(request, channel, environment))
+        trial = importlib.import_module(f"{__name__}.trial").open_trial(
+            request, channel, environment
+        )
+        file, _, function = installer.partition(".")
+        getattr(importlib.import_module(f"{__name__}.{file}"), function)(module, trial)
 
     def watch(framework: str, _integration: object = None) -> None:
-        for name in _MODULES[framework]:
-            after_import(name, functools.partial(install, framework))
+        if framework == "transformers":
+            watch_parsers()
+        for name, installer in _INSTALLERS[framework].items():
+            after_import(name, functools.partial(install, installer))
 
-    for framework in FRAMEWORKS:
+    for framework in _INSTALLERS:
         if framework == request.command.adapt:
             watch(framework)
         else:

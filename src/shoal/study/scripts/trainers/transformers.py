@@ -4,28 +4,25 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 from collections.abc import Sized
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import (
-    HfArgumentParser,
     ProgressCallback,
     TrainerCallback,
-    TrainingArguments,
     set_seed,
 )
 from transformers.trainer_utils import SaveStrategy, SchedulerType, has_length
 
 from shoal._support import private_names
 from shoal.scaling.recorded import RecordedSchedule
+from shoal.study.scripts.trainers.flags import are_flags
 from shoal.study.scripts.trainers.trial import (
     TRAINER_TRIAL,
     TrainerTrial,
     Training,
-    create_group_of_one,
 )
 from shoal.study.trainer_arguments import (
     CONSTANT_SCHEDULES,
@@ -33,18 +30,7 @@ from shoal.study.trainer_arguments import (
     RateArguments,
 )
 
-_ADVISED = (
-    "learning_rate",
-    "warmup_steps",
-    "max_steps",
-    "lr_scheduler_type",
-    "per_device_train_batch_size",
-    "gradient_accumulation_steps",
-)
 _PLANNED_POINTS = 4096
-
-# The objects that the script has parsed from its command line, each with its advised values then.
-_parsed: list[tuple[object, list[Any]]] = []
 
 
 def install(module: Any, trial: TrainerTrial) -> None:
@@ -59,39 +45,6 @@ def install(module: Any, trial: TrainerTrial) -> None:
         return train(trainer, *args, **kwargs)
 
     TRAINER_TRIAL.set(module.Trainer, "train", train_as_trial)
-    _watch_parser()
-    if trial.request.command.adapt:
-        _create_group_with_arguments()
-
-
-def _create_group_with_arguments() -> None:
-    """Under torchrun, a script has its process group once it has created its arguments."""
-    finish = TrainingArguments.__post_init__
-
-    @functools.wraps(finish)
-    def finish_with_group(args: Any) -> None:
-        finish(args)
-        create_group_of_one(args.device)
-
-    TRAINER_TRIAL.set(TrainingArguments, "__post_init__", finish_with_group)
-
-
-def _watch_parser() -> None:
-    parse = HfArgumentParser.parse_args_into_dataclasses
-
-    @functools.wraps(parse)
-    def parse_and_note(parser: Any, args: Any = None, *others: Any, **options: Any) -> Any:
-        results = parse(parser, args, *others, **options)
-        # A tool may first take some words for itself, as TRL takes --config.
-        if args is None or set(args) <= set(sys.argv):
-            _parsed.extend((result, _read_advised(result)) for result in results)
-        return results
-
-    TRAINER_TRIAL.set(HfArgumentParser, "parse_args_into_dataclasses", parse_and_note)
-
-
-def _read_advised(args: object) -> list[Any]:
-    return [getattr(args, name, None) for name in _ADVISED]
 
 
 def _prepare(trainer: Any, trial: TrainerTrial, ignored_keys: list[str] | None) -> None:
@@ -138,8 +91,7 @@ class _TrialCallback(TrainerCallback):
         self._trial = trial
         self._ignored_keys = ignored_keys
         self._losses: list[torch.Tensor] = []
-        args = trainer.args
-        self._are_flags = any(one is args and own == _read_advised(args) for one, own in _parsed)
+        self._are_flags = are_flags(trainer.args)
         given = (trainer.optimizer, trainer.lr_scheduler, trainer.optimizer_cls_and_kwargs)
         self._creates_optimizer = all(part is None for part in given)
 

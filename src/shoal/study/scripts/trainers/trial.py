@@ -28,7 +28,7 @@ from shoal.trainers.rates import ScaledRates
 
 TRAINER_TRIAL = Patch(
     "Both frameworks' `Trainer` and the methods of its loop that begin and take a step, "
-    "`TrainingArguments` and its parser, a loader's batch size, and optimizer hooks",
+    "`TrainingArguments`, a loader's batch size, and optimizer hooks",
     active="In a trainer's trials, of studies and `shoal advise`",
     purpose="Sets the trainer's arguments, pauses it between steps, and records or sets its learning rates.",
 )
@@ -346,4 +346,5 @@ def create_group_of_one(device: torch.device) -> None:
     """A script for torchrun may call collectives, although its trainer needs none on one device."""
     if not dist.is_initialized():
         backend = "nccl" if device.type == "cuda" else "gloo"
-        dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+        store = dist.HashStore()  # pyright: ignore[reportPrivateImportUsage]
+        dist.init_process_group(backend, store=store, rank=0, world_size=1)
