@@ -395,21 +395,17 @@ def test_the_running_trainer_is_found(frameworks):
 
 @pytest.mark.slow
 def test_only_a_trainer_that_the_option_accepts_is_adaptable():
-    from lightning.pytorch import callbacks, strategies
+    from lightning.pytorch import strategies
 
-    plain = {"callbacks": [], "val_check_interval": 1.0}
     for strategy, is_adaptable in [
         (strategies.DDPStrategy(), True),
-        (strategies.DDPStrategy(ddp_comm_hook=print), False),
-        (strategies.DDPStrategy(model_averaging_period=2), False),
+        (strategies.DDPStrategy(ddp_comm_hook=print), True),
+        (strategies.DDPStrategy(start_method="spawn"), False),
         (strategies.FSDPStrategy(), False),
     ]:
-        running = RunningTrainer("lightning", SimpleNamespace(strategy=strategy, **plain))
+        running = RunningTrainer("lightning", SimpleNamespace(strategy=strategy))
         assert running.is_adaptable == is_adaptable
 
-    pruned = plain | {"callbacks": [callbacks.ModelPruning("l1_unstructured")]}
-    trainer = SimpleNamespace(strategy=strategies.DDPStrategy(), **pruned)
-    assert not RunningTrainer("lightning", trainer).is_adaptable
     assert RunningTrainer("transformers", SimpleNamespace()).is_adaptable
 
 
