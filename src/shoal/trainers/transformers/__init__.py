@@ -11,7 +11,6 @@ from typing import Any
 
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
-from shoal._support.worker_env import worker_env
 from shoal.trainers.transformers.sharding import watch_arguments
 
 _TRAIN = Patch(
