@@ -2,12 +2,13 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from shoal.errors import UsageError
 from shoal.integrations.switch import switch_on
-from shoal.trainers.options import read_options, set_script_options
+from shoal.trainers.options import read_options
 
 CLI = """
 import torch
@@ -29,12 +30,6 @@ trainer:
 """
 
 
-@pytest.fixture(autouse=True)
-def forget_options():
-    yield
-    set_script_options()
-
-
 @pytest.mark.parametrize(
     ("options", "error"),
     [
@@ -48,14 +43,16 @@ def forget_options():
 )
 def test_a_keyword_that_cannot_apply_is_refused(options, error):
     with pytest.raises(UsageError, match=error):
-        switch_on("transformers", "elastic()", options)
+        switch_on(SimpleNamespace(), "transformers", "elastic()", options)
 
 
-def test_the_scripts_options_reach_the_training(monkeypatch):
+def test_the_scripts_options_stay_with_their_trainer(monkeypatch):
     monkeypatch.setenv("SHOAL_CONTROL", "127.0.0.1:0")  # Nothing connects to it.
     monkeypatch.setenv("SHOAL_ADAPT", "lightning")
-    switch_on("lightning", "ShoalStrategy", {"batch_policy": "constant:8", "sync": None})
-    assert read_options().held_batch == 8
+    first, second = SimpleNamespace(), SimpleNamespace()
+    switch_on(first, "lightning", "ShoalStrategy", {"batch_policy": "constant:8", "sync": None})
+    switch_on(second, "lightning", "ShoalStrategy", {})
+    assert (read_options(first).held_batch, read_options(second).held_batch) == (8, None)
 
 
 @pytest.mark.slow

@@ -72,12 +72,12 @@ class TwoMachines:
         self.wait_until(lambda: len(list_full()) >= earlier + 2, f"rounds of {workers} workers")
         return list_full()[-1]
 
-    def kill_leader(self, workers):
-        """Kill the leader of a round, and wait until its replacement takes part in one."""
+    def kill_leader(self, workers, awaited="join"):
+        """Kill the leader of a round, and wait for the ``awaited`` event and a round with its replacement."""
         leader = self.wait_for_rounds(workers)["leader"]
-        joins = len(self.list_events("join"))
+        earlier = len(self.list_events(awaited))
         os.kill(self._find_pid(leader), signal.SIGKILL)
-        self.wait_until(lambda: len(self.list_events("join")) > joins, "the replacement's join")
+        self.wait_until(lambda: len(self.list_events(awaited)) > earlier, f"a {awaited}")
         return self.wait_for_rounds(workers)
 
     def _find_pid(self, worker):

@@ -11,7 +11,7 @@ from shoal._support.config import suggest
 from shoal._support.worker_env import NEEDS_LAUNCHER, worker_env
 from shoal.distributed.control.overrides import is_started_by_shoal
 from shoal.errors import UsageError
-from shoal.trainers.options import set_script_options
+from shoal.trainers.script_options import set_script_options
 
 _OPTIONS = ("batch_policy", "scaling", "sync", "wire")
 _AS_SYNC_KEY = "Remove it, and give it as a key of `shoal run --sync RULE:KEY=VALUE`."
@@ -40,8 +40,8 @@ _UPGRADE_STEPS = {
 }
 
 
-def switch_on(framework: str, caller: str, options: dict[str, Any]) -> None:
-    """Give the next training the script's options. None stands for the default.
+def switch_on(owner: object, framework: str, caller: str, options: dict[str, Any]) -> None:
+    """Give a trainer or a strategy the script's options. None stands for the default.
 
     Raises:
         UsageError: An option is unknown or cannot apply, or the run does not adapt ``framework``.
@@ -66,4 +66,4 @@ def switch_on(framework: str, caller: str, options: dict[str, Any]) -> None:
         raise UsageError(
             f"The run adapts {adapted}, so {caller} would have no effect. Pass --adapt {framework}."
         )
-    set_script_options(**given)
+    set_script_options(owner, given)

@@ -16,20 +16,13 @@ from shoal.fleet.step.batch_policy import (
     batch_policy,
     find_imposed_policy,
 )
+from shoal.trainers.script_options import get_script_options
 
 if TYPE_CHECKING:
     from shoal.scaling import Rule
     from shoal.sync import SyncRule
 
 HOW_TO_PORT = "That needs a ported script, whose own loop calls shoal.init."
-
-_script_options: dict[str, Any] = {}
-
-
-def set_script_options(**options: Any) -> None:
-    """Give the next trainings these options of ``shoal.init``."""
-    _script_options.clear()
-    _script_options.update({name: value for name, value in options.items() if value is not None})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,13 +82,13 @@ def _find_divisor(number: int, most: int) -> int:
     return next(each for each in range(most, 0, -1) if number % each == 0)
 
 
-def read_options() -> TrainerOptions:
-    """Return the options of the next training.
+def read_options(trainer: object) -> TrainerOptions:
+    """Return the options of this trainer's next training.
 
     Raises:
         UsageError: One of them needs a ported script.
     """
-    overrides, script = RunOverrides.from_environment(), _script_options
+    overrides, script = RunOverrides.from_environment(), get_script_options(trainer)
     scaling = script.get("scaling")
     if scaling is not None and scaling.needs_noise and overrides.scaling is None:
         raise UsageError(

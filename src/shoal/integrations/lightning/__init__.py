@@ -40,7 +40,7 @@ class ShoalStrategy(DDPStrategy):
         **unknown: Any,
     ) -> None:
         options = {"batch_policy": batch_policy, "scaling": scaling, "sync": sync, "wire": wire}
-        switch_on("lightning", "ShoalStrategy", options | unknown)
+        switch_on(self, "lightning", "ShoalStrategy", options | unknown)
         super().__init__()
         self._finds_unused = find_unused_parameters
 

@@ -28,7 +28,7 @@ def elastic[TrainerT: Trainer](trainer: TrainerT, **options: Any) -> TrainerT:
     """
     if not isinstance(trainer, Trainer):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise UsageError(f"elastic() takes a transformers Trainer, got {type(trainer).__name__}.")
-    switch_on("transformers", "elastic()", options)
+    switch_on(trainer, "transformers", "elastic()", options)
     return trainer
 
 
@@ -40,5 +40,5 @@ class ShoalTrainer(Trainer):
     """
 
     def __init__(self, *args: Any, shoal: dict[str, Any] | None = None, **keywords: Any) -> None:
-        switch_on("transformers", "ShoalTrainer", shoal or {})
+        switch_on(self, "transformers", "ShoalTrainer", shoal or {})
         super().__init__(*args, **keywords)

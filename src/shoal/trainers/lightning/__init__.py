@@ -16,6 +16,7 @@ from shoal._support.patches import Patch
 from shoal._support.worker_env import worker_env
 from shoal.frameworks.packages import LIGHTNING_PACKAGES
 from shoal.trainers.lightning import devices
+from shoal.trainers.script_options import get_script_options, set_script_options
 
 _TRAINER = Patch(
     "`__init__` and `fit` of Lightning's `Trainer`",
@@ -43,6 +44,7 @@ def _wrap_trainer(package: Any, *, restarts: bool) -> None:
 
     @functools.wraps(create)  # LightningCLI reads the signature and the docstring.
     def create_on_workers(trainer: Any, *args: Any, **options: Any) -> None:
+        set_script_options(trainer, get_script_options(options.get("strategy")))
         if restarts and worker_env.replica_size > 1:
             sharding = importlib.import_module(f"{__name__}.sharding")
             options["strategy"] = sharding.choose_strategy(package, options.get("strategy", "auto"))

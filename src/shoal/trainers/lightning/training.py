@@ -99,7 +99,7 @@ def restarting(trainer: Any, module: Any, package: Any) -> Iterator[None]:
             return run(*args, **kwargs)
 
     with ExitStack() as outer:
-        may_grow = read_options().policy is not None
+        may_grow = read_options(trainer).policy is not None
         outer.enter_context(devices.training_on_workers(trainer, module, may_grow=may_grow))
         wrap(outer, trainer, "_run", run_with_restarts)
         yield
@@ -122,7 +122,7 @@ class Training(RestartedTraining[plans.Plan]):
         size = run.peers.size
         stored = saved and saved.point.common["plan"]
         plan = plans.make_plan(trainer, worker_env.first_size or size, size, stored)
-        options = read_options()
+        options = read_options(trainer)
         self._has_replicas = worker_env.replica_size > 1
         super().__init__(
             run, saved, stack, options, plan, self._write_state, is_sharded=self._has_replicas

@@ -76,7 +76,7 @@ class Training(RestartedTraining[plans.Plan]):
         self._trainer = trainer
         size, is_sharded = run.peers.size, plans.is_sharded(trainer)
         stored = saved and saved.point.common["plan"]
-        options = read_options()
+        options = read_options(trainer)
         first_size = plans.set_arguments(trainer, options, worker_env.first_size or size)
         plan = plans.make_plan(trainer.args, first_size, size, stored)
         write = functools.partial(states.write_checkpoint, trainer, is_sharded=is_sharded)

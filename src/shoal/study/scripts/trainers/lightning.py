@@ -21,6 +21,7 @@ from shoal.study.scripts.trainers.trial import (
     Training,
     create_group_of_one,
 )
+from shoal.trainers.script_options import get_script_options, set_script_options
 
 # W&B is turned off by its environment variable, and the others write files that are restored.
 _LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger", "WandbLogger")
@@ -36,6 +37,7 @@ def install(package: Any, trial: TrainerTrial) -> None:
     def create_on_one_device(trainer: Any, *args: Any, **options: Any) -> None:
         create(trainer, *args, **options | _choose_one_device(package, options))
         strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
+        set_script_options(trainer, get_script_options(strategy))
         if strategy != "auto" or devices not in ("auto", 1):
             create_group_of_one(trainer.strategy.root_device)
 
@@ -62,7 +64,7 @@ def _choose_one_device(package: Any, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _prepare(package: Any, trainer: Any, trial: TrainerTrial) -> None:
-    trial.take_trainer()
+    trial.take_trainer(trainer)
     local = [getattr(package.loggers, name) for name in _LOCAL_LOGGERS]
     dummy = package.loggers.logger.DummyLogger
     trainer.loggers = [logger if type(logger) in local else dummy() for logger in trainer.loggers]

@@ -50,7 +50,7 @@ def install(module: Any, trial: TrainerTrial) -> None:
 def _prepare(trainer: Any, trial: TrainerTrial, ignored_keys: list[str] | None) -> None:
     for names in private_names.RESTARTED_TRAINER:
         names.check()
-    trial.take_trainer()
+    trial.take_trainer(trainer)
     callback = _TrialCallback(trainer, trial, ignored_keys)
     _set_arguments(trainer, trial)
     for other in list(trainer.callback_handler.callbacks):

@@ -141,7 +141,7 @@ class TrainerTrial:
 
     # The set-up
 
-    def take_trainer(self) -> None:
+    def take_trainer(self, trainer: object) -> None:
         """Call this before the first training is set up."""
         self.has_trainer = True
         for notify in trainer_link.on_training:
@@ -151,7 +151,7 @@ class TrainerTrial:
                 "--probe cannot start a trainer from a run's state. Give `shoal advise` the run's script "
                 "instead, with its --adapt and -m."
             )
-        self._options = read_options()
+        self._options = read_options(trainer)
         if self._options.sync is not None:
             self.refuse(
                 "Studies and advice measure one all-reduce training. Give the script an option that "
