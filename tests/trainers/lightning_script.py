@@ -66,6 +66,27 @@ class EndlessLoader:
         yield from itertools.islice((each for each in self.batches if random.random() < 0.7), 8)
 
 
+class CountingLoader:
+    """It is its own iterator, and shifts its order in each epoch."""
+
+    def __init__(self):
+        self.epoch = self.count = 0
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        self.epoch, self.count = self.epoch + 1, 0
+        return self
+
+    def __next__(self):
+        if self.count == len(self):
+            raise StopIteration
+        self.count += 1
+        start = self.epoch + 2 * self.count + int(os.environ["RANK"])
+        return make_rows(27)[start : start + 2]
+
+
 class Model(pl.LightningModule):
     def __init__(self, width=8):
         super().__init__()
@@ -90,6 +111,8 @@ class Model(pl.LightningModule):
     def train_dataloader(self):
         if "endless" in options:
             return EndlessLoader()
+        if "counting" in options:
+            return counting_loader
         if "stream" in options:
             return DataLoader(Stream(), 2)
         rows = make_rows(27 + self.current_epoch % 2 if "reload" in options else 27)
@@ -254,7 +277,7 @@ def make_trainer(name, epochs):
 if __name__ == "__main__":
     pl.seed_everything(0, verbose=False)
     model = ManualModel() if "manual" in options else Model()
-    notes, steps_before = Notes(), 0
+    notes, steps_before, counting_loader = Notes(), 0, CountingLoader()
     epochs = int(Path(".epochs").read_text()) if Path(".epochs").exists() else 4
     epochs = 9 if "long" in options else epochs
     start = Path(".start").read_text() if Path(".start").exists() else None

@@ -68,7 +68,7 @@ def test_a_kill_in_each_hook_loses_no_finished_step_and_changes_no_file(run, tmp
     "options",
     [
         *("noise often bar", "noise workers", "workers", "stream", "weighted", "reload"),
-        *("weighted workers", "numpy"),
+        *("weighted workers", "numpy", "counting"),
         *("swa", "average", "prune", "unfreeze", "twice"),
     ],
 )

@@ -27,7 +27,8 @@ def test_the_batch_follows_the_workers_and_the_ramp_continues_through_a_kill(
 ):
     job = OptionsJob(run, tmp_path, framework)
     plan = "resize=1 0 pass 1", "resize=2 0 pass 4", "kill 1 pass 7"
-    job.launch(*plan, options=["--scaling", "auto"])
+    output = job.launch(*plan, options=["--scaling", "auto"])
+    assert "The global batch is now 4. The rate follows it by the rule dynamic." in output
     batches = job.list_batches()
     # The first epoch's last step has what is left.
     assert list(map(len, batches)) == [8, 8, 4, 4, 4, 8, 8, 4, *[8] * 12]

@@ -15,7 +15,6 @@ from shoal.trainers.transformers.batches import (
     OwnSamplerBatches,
     explain_own_shares,
 )
-from shoal.trainers.transformers.plan import Plan
 
 
 def list_steps(shards, accumulation):
@@ -70,8 +69,7 @@ def repeat_samplers(make_loader, size, rank):
         shown.append(first)
         yield
 
-    plan = Plan(size=2, command="", arguments={"gradient_accumulation_steps": 2})
-    return OwnSamplerBatches(lambda: make_loader(shown[-1], 2), as_rank, plan, size, rank)
+    return OwnSamplerBatches(lambda: make_loader(shown[-1], 2), as_rank, 2, 4, size, rank)
 
 
 @pytest.mark.parametrize("size", [1, 4])

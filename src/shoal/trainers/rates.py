@@ -62,6 +62,7 @@ class ScaledRates:
     ) -> None:
         overrides = options.overrides
         self._rule = rule = choose_rule(options, optimizers, reference_batch)
+        self.rule_name = rule.name
         self._factor = overrides.lr_factor or 1.0
         self._schedule: RecordedSchedule | None = None
         if overrides.schedule:

@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
+from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
+from shoal.scaling import Unscaled
 from shoal.trainers.options import TrainerOptions
 from shoal.trainers.progress import Plan, Position, SampleProgress
 from shoal.trainers.recovery import ScriptRun
@@ -89,6 +91,15 @@ class TrainingRules:
             stop_averaging(wrapper, self._stack)
             run = self._run
             self.rounds = Rounds(options, model, list_optimizers(), run.peers, run.trainings)
+
+    def announce_batch(self) -> None:
+        """Say so if the restart has changed the batch."""
+        if not (self.progress.has_other_batches and self._run.peers.rank == 0):
+            return
+        text = f"The global batch is now {self.progress.batches * self._plan.local_batch:,}."
+        if self.rates is not None and self.rates.rule_name != Unscaled.name:
+            text += f" The rate follows it by the rule {self.rates.rule_name}."
+        trainer_link.record("note", text=text)
 
     def describe(self) -> dict[str, Any]:
         """Return this part of a point's common values."""

@@ -214,6 +214,7 @@ class RestartedTraining[P: SizePlan]:
                 "Omit one of the two."
             )
         self._rules.begin(model, wrapper, self._list_optimizers)
+        self._rules.announce_batch()
         self._recovery.replica = self._rules.rounds
 
     def _start_step(self, reach: Callable[[], None], note_checkpoint: Callable[[], None]) -> None:

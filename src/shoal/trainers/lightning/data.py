@@ -57,6 +57,7 @@ class TrainingData:
                 f"generator {number}": Root(loader, vars(loader).keys() - {"generator"})
                 if isinstance(loader, DataLoader)
                 else Root(None),
+                f"iterator {number}": Root(loader if isinstance(loader, Iterator) else None),
                 f"batch_sampler {number}": Root(batches),
                 f"sampler {number}": Root(sampler),
                 f"inner sampler {number}": Root(inner),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import importlib
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -86,7 +86,10 @@ def find_objects(trainer: Any, package: Any) -> ScriptObjects:
     }
     progress = importlib.import_module(f"{package.__name__}.loops.progress")
     entered = (progress._BaseProgress, package.utilities.types.LRSchedulerConfig, BasePruningMethod)
-    skipped = (Dataset, DataLoader, package.callbacks.ProgressBar)
+    # The readings of the data have the position of a loader that is its own iterator.
+    loaders = trainer.fit_loop._combined_loader.flattened
+    iterators = (type(each) for each in loaders if isinstance(each, Iterator))
+    skipped = (Dataset, DataLoader, package.callbacks.ProgressBar, *iterators)
     return ScriptObjects(roots, packages, entered, skipped)
 
 
