@@ -18,11 +18,11 @@ from tempfile import TemporaryDirectory
 import torch
 
 from benchmarks.pairing import Row, paired
-from shoal.recipes.config import parse_command
-from shoal.recipes.training import train
+from shoal.papers.advice.probe import probe_run
+from shoal.papers.recipes.config import parse_command
+from shoal.papers.recipes.training import train
 from shoal.report.run import load_run
 from shoal.study import load_spec, run_study
-from shoal.study.advise.probe import probe_run
 from shoal.study.advise.steps import select_curve
 from shoal.study.summary import summarize_study
 

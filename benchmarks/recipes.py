@@ -10,11 +10,11 @@ import torch
 from torch.utils.data import DataLoader
 
 from benchmarks.pairing import paired
-from shoal.recipes.config import parse_command
-from shoal.recipes.data import MEAN, STD
-from shoal.recipes.libraries import require
-from shoal.recipes.models import cnn7
-from shoal.recipes.training import (
+from shoal.papers.recipes.config import parse_command
+from shoal.papers.recipes.data import MEAN, STD
+from shoal.papers.recipes.libraries import require
+from shoal.papers.recipes.models import cnn7
+from shoal.papers.recipes.training import (
     create_fleet,
     create_optimizer,
     open_workload,

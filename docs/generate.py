@@ -15,7 +15,7 @@ import typer
 import shoal.cli
 from shoal._support.patches import list_declared
 from shoal.distributed.elastic import timeouts
-from shoal.recipes.config import read_catalog
+from shoal.papers.recipes.config import read_catalog
 from shoal.sync.conflicts import CONFLICTS
 
 DOCS = Path(__file__).parent

@@ -17,11 +17,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from shoal.cli.reproduce import reproduce
-from shoal.reproduce.cifar10 import forecast
-from shoal.reproduce.cifar10.plan import PlannedSeeds, load_plan
-from shoal.reproduce.context import ReproductionOptions
-from shoal.reproduce.harness import run_paper
-from shoal.reproduce.paper import (
+from shoal.papers.reproduce.cifar10 import forecast
+from shoal.papers.reproduce.cifar10.plan import PlannedSeeds, load_plan
+from shoal.papers.reproduce.context import ReproductionOptions
+from shoal.papers.reproduce.harness import run_paper
+from shoal.papers.reproduce.paper import (
     BETTER_THAN_CLAIMED,
     TOO_FEW_SEEDS,
     Claim,
@@ -30,7 +30,7 @@ from shoal.reproduce.paper import (
     Paper,
     load_paper,
 )
-from shoal.reproduce.result import ReproductionResult, format_value
+from shoal.papers.reproduce.result import ReproductionResult, format_value
 
 DOCS = Path(__file__).parent
 PAGES = [DOCS.parent / "README.md", *sorted(DOCS.glob("papers/*.md"))]

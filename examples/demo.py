@@ -116,8 +116,8 @@ def advise(study: Path) -> None:
 
 def train_baseline(kind: str, run_dir: Path, epochs: int, data: str) -> dict[str, float]:
     """Train on virtual workers, from the advised learning rate of one worker if there is a study."""
-    from shoal.recipes.config import parse_command
-    from shoal.recipes.training import open_workload, train
+    from shoal.papers.recipes.config import parse_command
+    from shoal.papers.recipes.training import open_workload, train
     from shoal.scaling.measured import interpolate_lr
 
     recipe = parse_command(str(RECIPE), format_settings(epochs, data))

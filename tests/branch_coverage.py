@@ -28,7 +28,7 @@ disable_warnings = no-data-collected, already-imported
 
 def pytest_configure():
     """A child writes its data after it has sent its result, so it must not be killed at once."""
-    from shoal.testing.processes import Child
+    from tests.support.processes import Child
 
     kill = Child.kill
 

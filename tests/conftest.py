@@ -23,15 +23,15 @@ from shoal._support import warning_log
 from shoal.distributed.control import http
 from shoal.fleet.default_group import registration
 from shoal.fleet.script.stack import ScriptStack
-from shoal.testing import processes
 from tests import cases, nightly, selection
 from tests.budget import plugin as budget
 from tests.cuda.stand_in import plugin as cuda_faults
 from tests.startup import sitecustomize
+from tests.support import processes
 
-os.environ["PYTHONPATH"] = os.pathsep.join(
-    filter(None, [str(Path(sitecustomize.__file__).parent), os.environ.get("PYTHONPATH")])
-)
+# The scripts that tests start in other directories import `tests.support`.
+_PATHS = str(Path(sitecustomize.__file__).parent), str(Path(__file__).parents[1])
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*_PATHS, os.environ.get("PYTHONPATH")]))
 
 # Deadlines and the speed check only measure how busy the machine is. Only `make nightly` has new examples.
 hypothesis.settings.register_profile(
@@ -56,7 +56,7 @@ http.CLOSE_POLL_SECONDS = 0.01
 
 # Data loaders share the fork server, so set its preloaded modules before any test can start it.
 # Most children import a test module, and with it pytest.
-processes._OPTIONAL_PRELOAD += ("pytest", "shoal.testing.forked", "shoal.testing.threads")
+processes._OPTIONAL_PRELOAD += ("pytest", "tests.support.forked", "tests.support.threads")
 processes.context()
 
 

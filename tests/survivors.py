@@ -1,6 +1,6 @@
 """Select the results of the thread workers that finished."""
 
-from shoal.testing.threads import Ended, ThreadScript
+from tests.support.threads import Ended, ThreadScript
 
 
 def survivors(results, script=None):

@@ -8,8 +8,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 
 def _run_in(directory, arguments, stdout):

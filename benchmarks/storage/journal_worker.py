@@ -7,7 +7,7 @@ import sys
 import time
 
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import Evaluation, Measured, SearchKey, Trial
+from shoal.study.trials.records import Evaluation, Measured, SearchKey, Trial
 
 TICK_SECONDS = 0.01
 

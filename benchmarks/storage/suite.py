@@ -32,7 +32,7 @@ from shoal._support.journal import JournalTail
 from shoal.study.analysis.tables import read_study
 from shoal.study.storage.archive import import_archive
 from shoal.study.storage.store import compact
-from shoal.testing.synthetic_archive import released_archive, small_archive
+from tests.support.synthetic_archive import released_archive, small_archive
 
 GROUPS = ("import", "writers")
 

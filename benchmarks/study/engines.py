@@ -16,15 +16,15 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from benchmarks.pairing import Row, paired, print_row
-from shoal.engines.autotuning import EngineChoice, autotune, trials_of
-from shoal.engines.registry import EngineConfig, build_engine
-from shoal.engines.task import Task
+from shoal.study.engines.autotuning import EngineChoice, autotune, trials_of
+from shoal.study.engines.registry import EngineConfig, build_engine
+from shoal.study.engines.task import Task
 from shoal.study.grid import Grid
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.records import Trial
-from shoal.trials.space import Log, ReverseLog, Space
-from shoal.workloads.load import load_workload
-from shoal.workloads.workload import Workload
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.records import Trial
+from shoal.study.trials.space import Log, ReverseLog, Space
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload
 
 MODELS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "digits": ("digits_mlp", (1, 8, 64, 512)),

@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 from torch.func import functional_call
 
-from shoal.engines.eager import EagerEngine
-from shoal.engines.task import Task
 from shoal.study import StudySpec
 from shoal.study.design import draw_trials
-from shoal.trials.records import Trial
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
+from shoal.study.trials.records import Trial
 
 BLOCK = 256
 DIVERGED = 10.0

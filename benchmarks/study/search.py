@@ -31,8 +31,6 @@ from typing import Any
 
 from benchmarks.pairing import Row, paired, print_row
 from benchmarks.study.optuna_baseline import PhaseTimer, run_optimized, run_typical
-from shoal.engines.autotuning import EngineChoice
-from shoal.engines.registry import EngineConfig
 from shoal.study import (
     Budget,
     CurveSpec,
@@ -45,9 +43,11 @@ from shoal.study import (
     load_workload,
 )
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.autotuning import EngineChoice
+from shoal.study.engines.registry import EngineConfig
 from shoal.study.execution.runner import EngineFactory, StudyRunner
 from shoal.study.run import begin
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,7 +8,7 @@ from pydoc_data.topics import topics
 import torch
 from torch import Tensor
 
-from shoal.recipes.models import TransformerLanguageModel
+from shoal.papers.recipes.models import TransformerLanguageModel
 from shoal.study import Workload, cross_entropy
 
 LENGTH = 16

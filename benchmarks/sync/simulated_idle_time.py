@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from benchmarks.pairing import Row, bounded, measured
-from shoal.simulation.clock import StepTimeModel
-from shoal.simulation.config import SimulationConfig, TriggerName
-from shoal.simulation.simulate import simulate
+from shoal.papers.simulation.clock import StepTimeModel
+from shoal.papers.simulation.config import SimulationConfig, TriggerName
+from shoal.papers.simulation.simulate import simulate
+from shoal.study.workloads.load import load_workload
 from shoal.sync import (
     EASGD,
     AllReduce,
@@ -25,7 +26,6 @@ from shoal.sync import (
     ShippedRule,
     SlowMo,
 )
-from shoal.workloads.load import load_workload
 
 WORKERS, SLOWDOWN, PERIOD, ROUNDS = 16, 4.0, 64, 6
 BOUND = 0.05

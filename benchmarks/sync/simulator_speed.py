@@ -19,13 +19,13 @@ from dataclasses import replace
 import torch
 
 from benchmarks.pairing import Row, paired, print_row
-from shoal.simulation.cluster import SimulatedCluster
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.simulate import run_cluster
-from shoal.simulation.training import OptimizerConfig
+from shoal.papers.simulation.cluster import SimulatedCluster
+from shoal.papers.simulation.config import SimulationConfig
+from shoal.papers.simulation.simulate import run_cluster
+from shoal.papers.simulation.training import OptimizerConfig
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload
 from shoal.sync import AllReduce, Leader
-from shoal.workloads.load import load_workload
-from shoal.workloads.workload import Workload
 
 MODELS: Mapping[str, str] = {
     "digits3k": "digits_mlp",

@@ -3,16 +3,13 @@
 Public names are imported on first use, so the CLI and the supervisor start without torch.
 """
 
-import sys
 from typing import TYPE_CHECKING
 
-from shoal._released import ReleasedPathFinder
 from shoal._support.lazy import export_lazily
 from shoal._support.warning_log import install_handler
 
 __version__ = "0.9.0"
 
-sys.meta_path.insert(0, ReleasedPathFinder())
 install_handler()
 
 if TYPE_CHECKING:

@@ -55,7 +55,7 @@ assert main(["recipes", "--json"]) == 0
 
 import shoal._support.private_names, shoal.integrations, shoal.report, shoal.testing
 from shoal.report.html import render_page
-from shoal.reproduce.paper import load_paper
+from shoal.papers.reproduce.paper import load_paper
 from shoal.study.storage.store import COLUMNS
 from shoal.sync import conflicts
 

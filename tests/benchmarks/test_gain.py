@@ -8,9 +8,9 @@ import shoal
 from benchmarks.sync.gain.scripts import SCRIPTS, Script
 from benchmarks.sync.gain.simulated import Cell, simulate_loss
 from benchmarks.sync.rules import create_rule
+from shoal.papers.simulation.training import OptimizerConfig
 from shoal.scaling import schedules
-from shoal.simulation.training import OptimizerConfig
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 
 @pytest.mark.parametrize("updates", [24, 25], ids=["ends on a round", "ends after one"])

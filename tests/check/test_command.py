@@ -40,7 +40,7 @@ def project(tmp_path):
 
 
 def start(project, *arguments):
-    command = [sys.executable, "-m", "shoal.testing.forked", "check", "--json", *arguments]
+    command = [sys.executable, "-m", "tests.support.forked", "check", "--json", *arguments]
     return subprocess.Popen(command, cwd=project, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 

@@ -10,9 +10,9 @@ import typer
 
 from shoal.cli import simulate
 from shoal.errors import UsageError
-from shoal.simulation import checkpoint
-from shoal.simulation.config import parse_recipe, read_recipe
-from shoal.simulation.page import summarize_simulation
+from shoal.papers.simulation import checkpoint
+from shoal.papers.simulation.config import parse_recipe, read_recipe
+from shoal.papers.simulation.page import summarize_simulation
 from shoal.sync import Leader
 from tests.simulation import tiny_simulation
 

@@ -10,8 +10,8 @@ from shoal.cli import build_command, main, run
 from shoal.cli.help import EXAMPLES
 from shoal.cli.torchrun import UNSUPPORTED
 from shoal.launcher.rundir import new_token
-from shoal.testing.processes import reserve_port
 from tests.launcher.supervised import TRAIN, WORKER, Run, until
+from tests.support.processes import reserve_port
 
 TOKEN = "0123456789abcdef0123"
 

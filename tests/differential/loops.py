@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.differential.script import EPOCHS, GLOBAL_BATCH, LOCAL_BATCH, Script
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 

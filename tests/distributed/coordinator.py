@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shoal.testing.processes import Child, WorkerProcesses, reserve_port
-from shoal.testing.sync_processes import coordinate
+from tests.support.processes import Child, WorkerProcesses, reserve_port
+from tests.support.sync_processes import coordinate
 
 
 class CoordinatorProcess:

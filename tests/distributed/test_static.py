@@ -13,9 +13,9 @@ import shoal
 from shoal.distributed.static import StaticWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.placement import resolve_device
-from shoal.testing.processes import Child, ChildFailed, WorkerProcesses, reserve_port
 from tests.distributed.toy import Toy, Trainer, rows
 from tests.state_hash import state_hash
+from tests.support.processes import Child, ChildFailed, WorkerProcesses, reserve_port
 
 pytestmark = pytest.mark.processes
 

@@ -25,9 +25,9 @@ from torch import Tensor
 from shoal.distributed.base import Position, Tree, World
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ExchangeFailed
-from shoal.testing import processes
-from shoal.testing.links import BoardLink
 from tests.state_hash import state_hash
+from tests.support import processes
+from tests.support.links import BoardLink
 
 POSITIONS = 8_000
 BUCKET = 4_000

@@ -9,7 +9,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.autotuning import (
+from shoal.errors import UsageError
+from shoal.study.engines.autotuning import (
     EngineChoice,
     EngineRejection,
     ProbeTrials,
@@ -21,14 +22,13 @@ from shoal.engines.autotuning import (
     trials_of,
     verify_engine,
 )
-from shoal.engines.layers import LayersProgram
-from shoal.engines.registry import EngineConfig, build_engine
-from shoal.engines.stacked import StackedStep
-from shoal.engines.task import Task
-from shoal.errors import UsageError
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.space import Log, Space
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.study.engines.layers import LayersProgram
+from shoal.study.engines.registry import EngineConfig, build_engine
+from shoal.study.engines.stacked import StackedStep
+from shoal.study.engines.task import Task
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.space import Log, Space
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 
 def task(model, *, inputs=(12,), batch: int = 4) -> Task:
@@ -144,7 +144,7 @@ def test_refusals_carry_their_reason(model, reason: str) -> None:
 @pytest.fixture(autouse=True)
 def unlimited_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow machine from changing which engines are tried."""
-    monkeypatch.setattr("shoal.engines.autotuning.MIN_BUDGET_SECONDS", float("inf"))
+    monkeypatch.setattr("shoal.study.engines.autotuning.MIN_BUDGET_SECONDS", float("inf"))
 
 
 def test_refused_models_fall_back_to_the_plain_loop() -> None:
@@ -167,7 +167,7 @@ def test_choice_round_trips_through_json() -> None:
 
 
 def test_engines_over_the_time_budget_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.engines.autotuning.MIN_BUDGET_SECONDS", 0.0)
+    monkeypatch.setattr("shoal.study.engines.autotuning.MIN_BUDGET_SECONDS", 0.0)
     choice = autotune(task(mlp))
     assert choice.candidate.engine == "pool"
     assert all("not tried" in reason for reason in choice.refusals.values())
@@ -181,15 +181,15 @@ def test_out_of_memory_falls_back_to_a_smaller_stack(
             raise torch.OutOfMemoryError("CUDA out of memory")
         return build_engine(task, candidate, **more)
 
-    monkeypatch.setattr("shoal.engines.autotuning.build_engine", build)
-    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 0.0)
+    monkeypatch.setattr("shoal.study.engines.autotuning.build_engine", build)
+    monkeypatch.setattr("shoal.study.engines.autotuning.MIN_SPEEDUP", 0.0)
     choice = autotune(task(mlp), search_steps=1e9)
     assert choice.candidate.slots == 8
     assert "does not fit" in choice.refusals["layers-16"]
 
 
 def test_a_small_gain_does_not_replace_the_plain_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 1e9)
+    monkeypatch.setattr("shoal.study.engines.autotuning.MIN_SPEEDUP", 1e9)
     assert autotune(task(mlp), trials=8).candidate.engine == "pool"
 
 
@@ -204,8 +204,8 @@ def test_only_the_fastest_stack_is_verified(
         asked.append(candidate)
         return verify_engine(task_, candidate, probes)
 
-    monkeypatch.setattr("shoal.engines.autotuning.verify_engine", noting)
-    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 0.0)
+    monkeypatch.setattr("shoal.study.engines.autotuning.verify_engine", noting)
+    monkeypatch.setattr("shoal.study.engines.autotuning.MIN_SPEEDUP", 0.0)
     choice = autotune(task(mlp), trials=16)
     assert len(asked) == 1
     stacks = {n: s for n, s in choice.step_seconds.items() if n != "pool"}
@@ -221,8 +221,8 @@ def test_rejected_engine_falls_back_to_the_next(monkeypatch: pytest.MonkeyPatch)
             return EngineRejection("not today")
         return verify_engine(task_, candidate, probes)
 
-    monkeypatch.setattr("shoal.engines.autotuning.verify_engine", refusing)
-    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 0.0)
+    monkeypatch.setattr("shoal.study.engines.autotuning.verify_engine", refusing)
+    monkeypatch.setattr("shoal.study.engines.autotuning.MIN_SPEEDUP", 0.0)
     choice = autotune(task(mlp), trials=8)
     assert choice.candidate.engine == "vmap" and choice.candidate.sizes
     assert choice.refusals == {"layers": "not today"}

@@ -14,20 +14,20 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from shoal.engines.autotuning import (
+from shoal.study.engines.autotuning import (
     EngineRejection,
     same_bits,
     trained,
     trials_of,
     verify_engine,
 )
-from shoal.engines.contract import Engine
-from shoal.engines.registry import EngineConfig, build_engine
-from shoal.engines.task import Task
-from shoal.testing import engines as suite
-from shoal.trials.curve_spec import OptimizerName
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.registry import EngineConfig, build_engine
+from shoal.study.engines.task import Task
+from shoal.study.trials.curve_spec import OptimizerName
 from tests.engines.tape import Tape
 from tests.engines.test_engines import OPTIMIZERS, curve, image_net, mlp, norm_net, workload
+from tests.support import engines as suite
 
 STACKS = ("vmap", "layers")
 
@@ -88,7 +88,7 @@ def test_failing_or_incorrect_capture_is_rejected(
             return lambda: None
 
     monkeypatch.setattr(
-        "shoal.engines.autotuning.build_engine",
+        "shoal.study.engines.autotuning.build_engine",
         lambda task, candidate: build_engine(task, candidate, recorder=Faulty()),
     )
     task = Task(workload=workload(mlp), curve=curve("sgd"), global_batch=6)

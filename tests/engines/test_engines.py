@@ -10,23 +10,23 @@ import torch
 from torch import Tensor, nn
 
 from shoal.data import Order
-from shoal.engines.contract import Engine
-from shoal.engines.eager import EagerEngine
-from shoal.engines.layers import (
+from shoal.errors import UsageError
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.layers import (
     LayersProgram,
     TracedConv,
     TracedLinear,
     TracedMaxPool,
     trace_layers,
 )
-from shoal.engines.parameter_stack import NotStackable, RowLayout
-from shoal.engines.stacked import StackedEngine, VmapProgram
-from shoal.engines.task import Task, TrialOrder
-from shoal.errors import UsageError
-from shoal.testing import engines as suite
-from shoal.trials.curve_spec import CurveSpec, OptimizerName
-from shoal.trials.space import Integer, Log, ReverseLog, Scale, Space
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.study.engines.parameter_stack import NotStackable, RowLayout
+from shoal.study.engines.stacked import StackedEngine, VmapProgram
+from shoal.study.engines.task import Task, TrialOrder
+from shoal.study.trials.curve_spec import CurveSpec, OptimizerName
+from shoal.study.trials.space import Integer, Log, ReverseLog, Scale, Space
+from shoal.study.workloads.workload import Workload, cross_entropy
+from tests.support import engines as suite
 
 OPTIMIZERS: tuple[OptimizerName, ...] = ("sgd", "heavy_ball", "nesterov", "adamw")
 

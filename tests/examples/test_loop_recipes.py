@@ -8,8 +8,8 @@ from torch.nn.functional import mse_loss, softplus
 from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.examples.test_guides import find_blocks, make_context, run_example, select_side
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 X, Y = torch.randn(2, 16, 3, generator=torch.Generator().manual_seed(0))

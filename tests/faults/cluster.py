@@ -16,10 +16,10 @@ from shoal._support.journal import read
 from shoal.launcher.rundir import read_control
 from shoal.launcher.storage.bucket.lease import read_lease
 from shoal.launcher.supervisor.loop import Supervisor
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.faults import counting_worker
 from tests.launcher.supervised import until
+from tests.support import forked
+from tests.support.processes import WorkerProcesses, reserve_port
 
 TOKEN = "0123456789abcdef"
 SECONDS = 90.0

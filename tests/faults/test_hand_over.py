@@ -8,8 +8,8 @@ import pytest
 from shoal.distributed.control.client import ControlClient
 from shoal.launcher.outputs.status import read_status
 from shoal.launcher.rundir import find_control
-from shoal.testing.processes import reserve_port
 from tests.faults.cluster import Cluster, send
+from tests.support.processes import reserve_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 # Neither an expired lease nor a periodic checkpoint can save these runs.

@@ -14,9 +14,9 @@ from shoal.distributed.base import DONE, SyncPoint
 from shoal.errors import ExchangeFailed
 from shoal.fleet.strategies.periodic import PeriodicStrategy
 from shoal.fleet.sync.rounds.driver import SyncDriver
-from shoal.testing.thread_coordinator import Over
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.faults.counting_worker import SPARSE, Counter, CountingOptimizer, LosslessSparseLoCo
+from tests.support.thread_coordinator import Over
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 SAMPLES, EPOCHS, WORKERS = 44, 2, 5

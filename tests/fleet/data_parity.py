@@ -5,7 +5,7 @@ from itertools import islice
 import torch
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 EPOCHS = 3
 SCENARIOS = ["alone", "kill_and_join", "resume", "leader", "leader_resume"]

@@ -13,9 +13,9 @@ import shoal
 from shoal.distributed.base import World
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.testing import processes
-from shoal.testing.links import BoardLink
 from tests.state_hash import state_hash
+from tests.support import processes
+from tests.support.links import BoardLink
 
 SAMPLES, EPOCHS, GLOBAL_BATCH, MICRO_BATCH = 297, 3, 24, 3
 ENDLESS = 10_000

@@ -23,8 +23,8 @@ import shoal
 from shoal._support.journal import Journal
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.testing import processes
-from shoal.testing.links import BoardLink
+from tests.support import processes
+from tests.support.links import BoardLink
 
 # The longest that a micro-batch in the second half of a run waits for the test.
 HOLD_SECONDS = 20.0

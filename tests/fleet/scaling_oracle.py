@@ -7,8 +7,8 @@ import torch
 from torch.nn.functional import mse_loss
 
 from shoal._support.worker_env import OVERRIDES_VARIABLE
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import X, Y, make_model, read_weights
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 OPTIMIZERS = {
     "sgd": lambda model: torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5),

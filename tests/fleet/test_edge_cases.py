@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import shoal
-from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import classes, classifier, train
+from tests.support.threads import run_workers
 
 
 class Branches(nn.Module):

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.processes import reserve_port
-from shoal.testing.threads import Mismatch, run_workers
 from tests.fleet.small_fleet import classes, classifier, same_bits, train
+from tests.support.processes import reserve_port
+from tests.support.threads import Mismatch, run_workers
 
 
 def fleet_of(model: nn.Module | None = None, **settings: Any) -> shoal.Fleet:

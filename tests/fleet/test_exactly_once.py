@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.scaling.base import At
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import Counted, Step, check_counts, count
 from tests.nightly import given_examples
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 RULES = [
     shoal.scaling.Unscaled(reference_batch=4),

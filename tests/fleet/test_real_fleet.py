@@ -16,11 +16,11 @@ import shoal
 from shoal._support.journal import read
 from shoal.distributed.single import SingleWorld
 from shoal.fleet.step.batch_policy import batch_policy
-from shoal.testing.links import Board
-from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.distributed.coordinator import CoordinatorProcess
 from tests.fleet import exact_fleet, real_fleet
 from tests.nightly import draw_seeds, keep_in_ci
+from tests.support.links import Board
+from tests.support.processes import Child, ChildFailed, WorkerProcesses
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

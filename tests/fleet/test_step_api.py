@@ -5,8 +5,8 @@ import torch
 import torch.nn.functional as F
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, classes, classifier, same_bits, train
+from tests.support.threads import ThreadScript, run_workers
 
 RULES = [shoal.sync.AllReduce(), shoal.sync.Leader(sync_every=3)]
 

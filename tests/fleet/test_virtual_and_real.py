@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.links import Board
-from shoal.testing.processes import WorkerProcesses
 from tests.distributed.coordinator import CoordinatorProcess
 from tests.fleet import real_fleet
+from tests.support.links import Board
+from tests.support.processes import WorkerProcesses
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300), pytest.mark.release_check]
 

@@ -7,8 +7,8 @@ import sys
 
 from shoal.launcher.forking.server import serve
 from shoal.launcher.worker.worker_main import TRAINING_MODULES
-from shoal.testing import forked
-from shoal.testing.processes import PRELOAD
+from tests.support import forked
+from tests.support.processes import PRELOAD
 
 if __name__ == "__main__":
     for name in (*PRELOAD, *TRAINING_MODULES, *sys.argv[1:]):

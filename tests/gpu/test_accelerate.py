@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
 from tests.gpu import job
 from tests.gpu.devices import ON_GPU, needs_two
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 pytestmark = ON_GPU
 

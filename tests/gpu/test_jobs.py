@@ -12,9 +12,6 @@ import pytest
 import torch
 
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, SyncRule
-from shoal.testing import forked
-from shoal.testing.fleets import check_in_fleets, train_in_turn
-from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.fleet.small_fleet import classifier, plain, train
 from tests.gpu import job
 from tests.gpu.devices import (
@@ -26,6 +23,9 @@ from tests.gpu.devices import (
     needs_three,
     needs_two,
 )
+from tests.support import forked
+from tests.support.fleets import check_in_fleets, train_in_turn
+from tests.support.processes import WorkerProcesses, reserve_port
 
 pytestmark = ON_GPU
 # With three, two survivors abort their reductions at different times.

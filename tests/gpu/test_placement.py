@@ -20,11 +20,11 @@ from torch.utils.data import DataLoader, IterableDataset
 import shoal
 from shoal.fleet.step import buffers
 from shoal.sync import DiLoCo, Leader
-from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.gpu import placement_job
 from tests.gpu.devices import CPU, GPU, ON_GPU, needs_cuda_build, needs_two
 from tests.gpu.placement_job import FrozenOnCpu, Registered
 from tests.gpu.test_jobs import list_exits, run_job
+from tests.support.processes import WorkerProcesses, reserve_port
 
 pytestmark = ON_GPU
 DATA = torch.arange(32.0).view(8, 4) / 32

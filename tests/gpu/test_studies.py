@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.engines.autotuning import EngineRejection, trained, trials_of, verify_engine
-from shoal.engines.contract import Engine
-from shoal.engines.registry import EngineConfig, EngineName, build_engine
-from shoal.engines.task import Task
+from shoal.study.engines.autotuning import EngineRejection, trained, trials_of, verify_engine
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.registry import EngineConfig, EngineName, build_engine
+from shoal.study.engines.task import Task
 from shoal.study.execution.device import exact_arithmetic
 from shoal.study.execution.evaluation import TrialEvaluator
-from shoal.trials.records import Evaluation, Goal
+from shoal.study.trials.records import Evaluation, Goal
 from tests.engines.tape import Tape
 from tests.engines.test_engines import curve, image_net, mlp, workload
 from tests.gpu.devices import GPU, IS_REAL, IS_SIMULATED, ON_GPU, needs_cuda_build, needs_real_gpu

@@ -23,10 +23,10 @@ from shoal.fleet.step.device import to_device
 from shoal.fleet.sync.rounds.parameter_server import ParameterServer
 from shoal.scaling import AdaScale
 from shoal.sync import Leader, Lookahead, PowerSGD
-from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import Run, classes, classifier, same_bits, train
 from tests.fleet.step.test_user_objects import DataclassOutput, DictOutput
 from tests.gpu.devices import CPU, GPU, GPUS, IS_SIMULATED, ON_GPU
+from tests.support.threads import run_workers
 
 pytestmark = ON_GPU
 # The simulation runs the CPU's kernels.

@@ -151,7 +151,7 @@ def run_ddp_rank(case, rank):
 
 
 def launch(directory, case):
-    from shoal.testing import forked
+    from tests.support import forked
 
     os.makedirs(directory / case)
     os.chdir(directory / case)

@@ -133,7 +133,7 @@ def run_case(case):
 
 
 def launch(directory, case, resumes):
-    from shoal.testing import forked
+    from tests.support import forked
 
     os.makedirs(directory / case / "out", exist_ok=resumes)
     os.chdir(directory / case)

@@ -8,8 +8,8 @@ from pathlib import Path
 import torch
 
 import shoal
-from shoal.testing.thread_coordinator import Over
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.support.thread_coordinator import Over
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = {

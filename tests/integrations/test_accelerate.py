@@ -21,10 +21,10 @@ import shoal
 from shoal.errors import ExchangeFailed
 from shoal.fleet.evaluation import evaluator
 from shoal.integrations.accelerate import Accelerator
-from shoal.testing.threads import ThreadScript
 from tests.integrations import support
 from tests.integrations.support import SCRIPTS, assert_close, survivors
 from tests.printed import count_printed, list_warnings
+from tests.support.threads import ThreadScript
 
 pytestmark = pytest.mark.slow
 DATA = TensorDataset(*torch.randn(2, 34, 3, generator=torch.Generator().manual_seed(0)))

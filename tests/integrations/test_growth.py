@@ -10,7 +10,6 @@ from torch.nn.functional import mse_loss
 from torch.testing import assert_close
 
 from shoal._support.worker_env import OVERRIDES_VARIABLE
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import (
     BY_EPOCHS,
     BY_STEPS,
@@ -24,6 +23,7 @@ from tests.fleet.growth_oracle import (
     train_plain,
 )
 from tests.integrations.support import plan_for
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 PLANNED_STEPS = 24

@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader
 
 from shoal.integrations.accelerate import Accelerator
 from shoal.ports.accelerate import accelerator as accelerate_adapter
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.printed import list_printed
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 # Two workers take 6 steps per epoch.

@@ -20,8 +20,8 @@ from shoal.frameworks.save_journal import Moment, SaveJournal
 from shoal.integrations.accelerate import Accelerator
 from shoal.launcher.storage.bucket.mirror import is_input
 from shoal.ports.accelerate.files import AcceleratorFiles
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.integrations.support import die
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 DATA = [{"labels": torch.full((1,), float(n))} for n in range(4)]

@@ -7,7 +7,6 @@ from torch.nn.functional import mse_loss
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
 from torch.testing import assert_close
 
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import make_decay, make_loader, make_model, read_weights
 from tests.fleet.scaling_oracle import (
     OPTIMIZERS,
@@ -18,6 +17,7 @@ from tests.fleet.scaling_oracle import (
 from tests.integrations import test_growth
 from tests.integrations.support import plan_for
 from tests.printed import count_printed, list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 

@@ -4,10 +4,10 @@ import pytest
 from accelerate.state import AcceleratorState
 from torch import nn
 
-from shoal.testing.threads import ThreadScript
 from tests.integrations import test_accelerate
 from tests.integrations.support import assert_close, survivors
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript
 
 pytestmark = pytest.mark.slow
 # Two, one, two and then three workers, whose shares of 8 samples are unequal.

@@ -9,7 +9,7 @@ import pytest
 from shoal.check.script_check import WORKER_SCRIPT as CHECK_RUNNER
 from shoal.launcher.worker import module_main
 from shoal.launcher.worker.worker_main import find_import_root
-from shoal.recipes.config import WORKER_SCRIPT as RECIPE_RUNNER
+from shoal.papers.recipes.config import WORKER_SCRIPT as RECIPE_RUNNER
 
 
 @pytest.mark.parametrize("runner", [module_main.__file__, RECIPE_RUNNER, CHECK_RUNNER])

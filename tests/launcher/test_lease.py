@@ -20,9 +20,9 @@ from shoal.launcher.storage.bucket.lease import BucketLease
 from shoal.launcher.storage.directory import DirectoryStorage
 from shoal.launcher.storage.lease import HeldLease, LeaseLost, LeaseObserver, LeaseRecord
 from shoal.launcher.worker.processes import ProcessManager
-from shoal.testing.processes import WorkerProcesses
 from tests.launcher.bucket.conftest import memory_url, s3, url  # noqa: F401
 from tests.launcher.supervised import until
+from tests.support.processes import WorkerProcesses
 
 SECONDS = 10_000.0  # long enough that only the tests renew
 AGENT = "0123456789abcdef"

@@ -11,8 +11,8 @@ from shoal.cli import main
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.rundir import find_control
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
-from shoal.testing.processes import reserve_port
 from tests.launcher.supervised import TRAIN, WORKER, is_running, stop, until
+from tests.support.processes import reserve_port
 
 pytestmark = pytest.mark.processes
 

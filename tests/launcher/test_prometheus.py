@@ -17,10 +17,10 @@ from shoal.cli import main
 from shoal.launcher.outputs.prometheus import StatusCollector
 from shoal.launcher.outputs.status import read_status
 from shoal.launcher.rundir import find_control
-from shoal.testing.processes import reserve_port
 from tests.launcher.supervised import TRAIN, until
 from tests.launcher.test_status import write_run
 from tests.prerequisites import require
+from tests.support.processes import reserve_port
 
 ALERTS = Path(__file__).parents[2] / "examples" / "prometheus_alerts.yaml"
 

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from shoal.launcher.rundir import read_events
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 SCRIPT = """
 import os, subprocess, time, torch, shoal

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.testing.processes import WorkerProcesses
+from tests.support.processes import WorkerProcesses
 
 
 class ParityChecker(contextlib.ExitStack):

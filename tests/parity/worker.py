@@ -14,9 +14,9 @@ from torch.utils.data import default_collate
 
 import shoal
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.testing import processes
-from shoal.testing.coordinator import Coordinator
-from shoal.testing.links import Board, BoardLink
+from tests.support import processes
+from tests.support.coordinator import Coordinator
+from tests.support.links import Board, BoardLink
 
 WORKERS = 2
 INTERRUPT_STEP = 1

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from shoal.cli import main
-from shoal.recipes.config import parse_command, read_catalog
+from shoal.papers.recipes.config import parse_command, read_catalog
 
 
 def test_options_override_the_file_and_the_file_its_variants(tmp_path):

@@ -9,9 +9,9 @@ import torch
 from PIL import Image
 
 from shoal.errors import UsageError
-from shoal.recipes.data import IGNORED, MEAN, READERS, STD
-from shoal.recipes.libraries import require
-from shoal.recipes.smoke_data import SAMPLES, write_smoke_data
+from shoal.papers.recipes.data import IGNORED, MEAN, READERS, STD
+from shoal.papers.recipes.libraries import require
+from shoal.papers.recipes.smoke_data import SAMPLES, write_smoke_data
 
 pytestmark = pytest.mark.slow
 BOXES = "annotations/instances_train2017.json"

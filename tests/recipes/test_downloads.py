@@ -13,9 +13,9 @@ import torch
 from PIL import Image
 
 from shoal.errors import UsageError
-from shoal.recipes import data as readers
-from shoal.recipes.data import READERS
-from shoal.recipes.smoke_data import write_smoke_data
+from shoal.papers.recipes import data as readers
+from shoal.papers.recipes.data import READERS
+from shoal.papers.recipes.smoke_data import write_smoke_data
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 

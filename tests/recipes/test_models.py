@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from shoal.recipes.libraries import require
-from shoal.recipes.models import MODELS, ResidualBlock
+from shoal.papers.recipes.libraries import require
+from shoal.papers.recipes.models import MODELS, ResidualBlock
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 

@@ -14,13 +14,13 @@ from safetensors.torch import load_file
 import shoal.recipes
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.recipes import tasks
-from shoal.recipes.config import match_checkpoint, parse_command, read_catalog
-from shoal.recipes.models import MODELS
-from shoal.recipes.smoke_data import write_smoke_data
-from shoal.recipes.training import SMOKE_EVALUATION_SAMPLES, open_workload, train
-from shoal.testing.threads import ThreadScript, run_workers
-from shoal.workloads.metrics import MetricAccumulator
+from shoal.papers.recipes import tasks
+from shoal.papers.recipes.config import match_checkpoint, parse_command, read_catalog
+from shoal.papers.recipes.models import MODELS
+from shoal.papers.recipes.smoke_data import write_smoke_data
+from shoal.papers.recipes.training import SMOKE_EVALUATION_SAMPLES, open_workload, train
+from shoal.study.workloads.metrics import MetricAccumulator
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 # A variant that several recipes inherit runs with the first of them.
@@ -203,7 +203,7 @@ def test_channels_last_changes_no_result(tmp_path):
 def test_bf16_follows_the_processor_and_only_in_training(
     has_bf16, options, dtype, monkeypatch, capsys
 ):
-    monkeypatch.setattr("shoal.recipes.training.has_native_bf16", lambda: has_bf16)
+    monkeypatch.setattr("shoal.papers.recipes.training.has_native_bf16", lambda: has_bf16)
     recipe, seen = smoke_recipe(f"resnet8-cifar10 {options}"), set()
     with open_workload(recipe) as workload:
         model = workload.build(0)
@@ -245,7 +245,7 @@ def test_the_saved_model_is_the_scored_one(workers, variant, tmp_path):
     data = write_smoke_data("cifar10", tmp_path) | {"width": 4, "holdout": 0}
     values = ["epochs=2", "local_batch=4", "rule.sync_every=4", "workload_parameters.width=4"]
     command = (
-        f"-m shoal.testing.forked run --no-report --workers {workers} --run-dir run cnn7-cifar10"
+        f"-m tests.support.forked run --no-report --workers {workers} --run-dir run cnn7-cifar10"
     )
     options = [
         "--data=.",

@@ -7,14 +7,14 @@ import sys
 import pytest
 import torch
 
-from shoal.recipes.config import parse_command
-from shoal.recipes.training import open_workload, train
-from shoal.testing.threads import run_workers
+from shoal.papers.recipes.config import parse_command
+from shoal.papers.recipes.training import open_workload, train
+from tests.support.threads import run_workers
 
 WORKLOAD = """
 import torch
 from shoal.study import Workload
-from shoal.workloads.metrics import SetMetric, WeightedMean
+from shoal.study.workloads.metrics import SetMetric, WeightedMean
 
 def loss(output, target):
     return torch.nn.functional.cross_entropy(output, target, ignore_index=2)

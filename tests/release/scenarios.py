@@ -19,9 +19,9 @@ from shoal._support.bucket import Bucket
 from shoal.cli import main
 from shoal.report.run import load_run
 from shoal.study import load_workload
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
 from tests.release.programs import frameworks, last_outer_step, script_state, train
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 FIXTURES = Path(__file__).parent / "fixtures"
 PROGRAMS = Path(__file__).parent / "programs"

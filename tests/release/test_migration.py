@@ -14,12 +14,12 @@ from shoal.distributed.control.checkpoint_store import NoReadableCheckpoint
 from shoal.errors import UsageError
 from shoal.launcher.rundir import find_control, read_events
 from shoal.migrate.checkpoints import Position, move_aside, open_released
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
 from tests.launcher.supervised import until
 from tests.release import stored_runs
 from tests.release.comparison import assert_matches
 from tests.release.test_stored_runs import RESULTS, assert_resumes
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 RELEASE = "0.8.0"
 CHECKPOINT = Path("run/checkpoints/step-000000000018")

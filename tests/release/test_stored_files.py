@@ -13,8 +13,8 @@ from torch.torch_version import TorchVersion
 
 import shoal
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
-from shoal.reproduce.jobs import JobPool
-from shoal.reproduce.leader.comparison import ComparisonSettings, open_cache, run_comparison
+from shoal.papers.reproduce.jobs import JobPool
+from shoal.papers.reproduce.leader.comparison import ComparisonSettings, open_cache, run_comparison
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise.loss_surface import LossSurface
 from tests.launcher.bucket.server import BUCKET, serve_s3

@@ -8,9 +8,9 @@ from shoal.launcher.membership.records import WorkerRecord
 from shoal.launcher.outputs.display import RunStatusTracker
 from shoal.launcher.outputs.local_steps import LocalSteps
 from shoal.launcher.outputs.summary import build_summary
+from shoal.papers.advice.slow_links import _measure_step_share
 from shoal.report.figures import compute_throughput
 from shoal.report.run import load_run
-from shoal.study.advise.slow_links import _measure_step_share
 from tests.report.conftest import write_lines
 
 BATCH = 10

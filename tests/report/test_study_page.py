@@ -33,7 +33,7 @@ from shoal.study.pages.study import (
     write_study_report,
 )
 from shoal.study.summary import check_reliability
-from shoal.trials.records import Budget, Goal
+from shoal.study.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("study_page")]

@@ -6,9 +6,9 @@ from dataclasses import replace
 from typer.testing import CliRunner
 
 from shoal.cli.reproduce import reproduce
-from shoal.reproduce.context import ExperimentContext, ReproductionOptions
-from shoal.reproduce.harness import run_paper
-from shoal.reproduce.paper import load_paper, merge
+from shoal.papers.reproduce.context import ExperimentContext, ReproductionOptions
+from shoal.papers.reproduce.harness import run_paper
+from shoal.papers.reproduce.paper import load_paper, merge
 
 
 def select(name, changes):

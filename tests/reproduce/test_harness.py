@@ -11,8 +11,8 @@ import torch
 
 from shoal.cli.reproduce import reproduce
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.jobs import TrainingJob
-from shoal.reproduce.paper import Claim, Experiment, Paper, load_paper, resolve
+from shoal.papers.reproduce.jobs import TrainingJob
+from shoal.papers.reproduce.paper import Claim, Experiment, Paper, load_paper, resolve
 from tests.reproduce.support import run
 
 NAMES = [command.name for command in reproduce.registered_commands]
@@ -29,7 +29,7 @@ def add_jobs(context) -> None:
 
 @pytest.fixture(autouse=True)
 def plain_functions(monkeypatch):
-    monkeypatch.setattr("shoal.reproduce.harness.resolve", lambda function: function)
+    monkeypatch.setattr("shoal.papers.reproduce.harness.resolve", lambda function: function)
 
 
 def resumable(name: str) -> Experiment:

@@ -13,7 +13,13 @@ import pytest
 import torch
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.jobs import JobLimitError, JobPool, ResultCache, TrainingJob, resolve_processes
+from shoal.papers.reproduce.jobs import (
+    JobLimitError,
+    JobPool,
+    ResultCache,
+    TrainingJob,
+    resolve_processes,
+)
 
 pytestmark = [pytest.mark.processes, pytest.mark.release_check]
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from shoal.reproduce.paper import load_paper
+from shoal.papers.reproduce.paper import load_paper
 from tests.reproduce.support import run, shown
 from tests.study.advise.test_advise import STUDY, WORKLOAD
 

@@ -9,13 +9,13 @@ import torch
 from typer.testing import CliRunner
 
 from shoal.cli.reproduce import reproduce
-from shoal.reproduce.leader import long
-from shoal.reproduce.models import training, workloads
-from shoal.reproduce.models.linear_range import expected_loss
-from shoal.reproduce.paper import load_paper, merge
-from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
-from shoal.reproduce.runs import train_method
-from shoal.workloads.load import load_workload
+from shoal.papers.reproduce.leader import long
+from shoal.papers.reproduce.models import training, workloads
+from shoal.papers.reproduce.models.linear_range import expected_loss
+from shoal.papers.reproduce.paper import load_paper, merge
+from shoal.papers.reproduce.problems.noisy_quadratic import NoisyQuadratic
+from shoal.papers.reproduce.runs import train_method
+from shoal.study.workloads.load import load_workload
 from tests.reproduce.support import shown
 
 PAPER = load_paper("models")

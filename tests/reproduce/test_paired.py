@@ -5,8 +5,8 @@ from math import log2, nan
 import pytest
 
 from shoal.errors import ResumableStop
-from shoal.reproduce import runs
-from shoal.reproduce.paper import Claim, Experiment, Paper
+from shoal.papers.reproduce import runs
+from shoal.papers.reproduce.paper import Claim, Experiment, Paper
 from tests.reproduce.support import run
 
 

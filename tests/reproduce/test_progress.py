@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from shoal.reproduce.context import ProgressMeter
+from shoal.papers.reproduce.context import ProgressMeter
 
 
 class Clock:

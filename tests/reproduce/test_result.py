@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from shoal._support.fs import write_json
-from shoal.report.panels import Chart, Panel
-from shoal.reproduce.paper import Claim, Experiment, Paper
-from shoal.reproduce.result import (
+from shoal.papers.reproduce.paper import Claim, Experiment, Paper
+from shoal.papers.reproduce.result import (
     ReproductionResult,
     describe_environment,
     format_value,
     to_json_value,
 )
+from shoal.report.panels import Chart, Panel
 
 CLAIMS = {
     id: Claim(id=id, claim="c", criterion="k", bounds={"*": {"at_most": 3}})

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import UsageError
-from shoal.reproduce.jobs import ResultCache
+from shoal.papers.reproduce.jobs import ResultCache
 
 
 def test_cached_result_round_trips(tmp_path: Path) -> None:

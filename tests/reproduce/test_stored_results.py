@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from shoal.cli import build_command
-from shoal.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
-from shoal.reproduce.result import ReproductionResult
+from shoal.papers.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
+from shoal.papers.reproduce.result import ReproductionResult
 
 ROOT = Path(__file__).parents[2]
 REASONS = {

@@ -15,9 +15,9 @@ import torch
 import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
 from tests.sharding import lm
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 HERE = Path(__file__).parent
 TOLERANCE = 1e-10

@@ -6,9 +6,9 @@ import runpy
 import pytest
 import torch
 
-from shoal.testing.processes import reserve_port
 from tests.nightly import keep_in_ci
 from tests.sharding.harness import HERE
+from tests.support.processes import reserve_port
 
 MODES = [
     "hsdp,no_sync,recompute,unfreeze",

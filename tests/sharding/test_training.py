@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from shoal.testing.processes import reserve_port
 from tests.launcher.supervised import until
 from tests.sharding.harness import read_rows
+from tests.support.processes import reserve_port
 
 pytestmark = pytest.mark.processes
 

@@ -10,12 +10,12 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
+from shoal.papers.simulation import checkpoint
+from shoal.papers.simulation.config import ClusterEvent
+from shoal.papers.simulation.faults import WorkerFault
+from shoal.papers.simulation.simulate import simulate
+from shoal.papers.simulation.training import OptimizerConfig
 from shoal.scaling import schedules
-from shoal.simulation import checkpoint
-from shoal.simulation.config import ClusterEvent
-from shoal.simulation.faults import WorkerFault
-from shoal.simulation.simulate import simulate
-from shoal.simulation.training import OptimizerConfig
 from shoal.sync import AllReduce, Leader, LeaderGated, LocalSGD, SparseLoCo
 from tests.simulation.test_simulate import RUNS
 from tests.simulation.tiny_simulation import setup, tiny

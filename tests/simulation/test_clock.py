@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
-from shoal.simulation.clock import (
+from shoal.papers.simulation.clock import (
     MIN_FACTOR,
     EventQueue,
     StepTimeModel,

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from shoal.errors import UsageError
-from shoal.simulation.network import (
+from shoal.study.network import (
     ZERO_COST,
     LinkClass,
     NetworkMessage,

@@ -5,7 +5,7 @@ import pytest
 
 from shoal.data import Order
 from shoal.errors import UsageError
-from shoal.simulation.leases import ShardedSampler, SharedSampler
+from shoal.papers.simulation.leases import ShardedSampler, SharedSampler
 
 MOVES = st.lists(
     st.tuples(st.sampled_from(["draw", "commit", "drop"]), st.integers(0, 4), st.integers(0, 9)),

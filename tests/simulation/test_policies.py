@@ -5,11 +5,11 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.simulation.cluster import SimulatedCluster
-from shoal.simulation.faults import WorkerFault
-from shoal.simulation.simulate import run_cluster, simulate
+from shoal.papers.simulation.cluster import SimulatedCluster
+from shoal.papers.simulation.faults import WorkerFault
+from shoal.papers.simulation.simulate import run_cluster, simulate
+from shoal.study.workloads.workload import Workload, cross_entropy
 from shoal.sync import Leader, LocalSGD
-from shoal.workloads.workload import Workload, cross_entropy
 from tests.simulation.tiny_simulation import run as _run
 from tests.simulation.tiny_simulation import setup, tiny
 

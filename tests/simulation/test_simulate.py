@@ -8,12 +8,12 @@ import pytest
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.simulation.cluster import SimulatedCluster
-from shoal.simulation.config import ClusterEvent
-from shoal.simulation.faults import WorkerFault
-from shoal.simulation.network import LinkClass, NetworkTopology
-from shoal.simulation.synchronous import SynchronousScheduler
-from shoal.simulation.training import OptimizerConfig
+from shoal.papers.simulation.cluster import SimulatedCluster
+from shoal.papers.simulation.config import ClusterEvent
+from shoal.papers.simulation.faults import WorkerFault
+from shoal.papers.simulation.synchronous import SynchronousScheduler
+from shoal.papers.simulation.training import OptimizerConfig
+from shoal.study.network import LinkClass, NetworkTopology
 from shoal.sync import (
     EAMSGD,
     EASGD,

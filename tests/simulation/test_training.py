@@ -6,15 +6,15 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.simulation.faults import FaultInjector, WorkerFault
-from shoal.simulation.training import (
+from shoal.papers.simulation.faults import FaultInjector, WorkerFault
+from shoal.papers.simulation.training import (
     EagerTrainer,
     OptimizerConfig,
     ReplicaStack,
     VectorizedTrainer,
     WorkerSteps,
 )
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 WORKERS, BATCH = 7, 4
 # A shorter row is first, middle and last in a chunk of three.

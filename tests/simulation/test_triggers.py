@@ -8,8 +8,8 @@ import hypothesis.strategies as st
 import pytest
 
 from shoal.errors import UsageError
-from shoal.simulation.clock import StepTimeModel, WorkerClock
-from shoal.simulation.synchronous import PeriodStart, plan_fixed, plan_total_count
+from shoal.papers.simulation.clock import StepTimeModel, WorkerClock
+from shoal.papers.simulation.synchronous import PeriodStart, plan_fixed, plan_total_count
 
 
 def workers_of(slowdowns, *, pace, starts=None, kill_time=None):

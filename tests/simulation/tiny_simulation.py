@@ -3,11 +3,11 @@
 import torch
 from torch import nn
 
-from shoal.simulation.clock import StepTimeModel
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.simulate import simulate
-from shoal.simulation.training import OptimizerConfig
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.papers.simulation.clock import StepTimeModel
+from shoal.papers.simulation.config import SimulationConfig
+from shoal.papers.simulation.simulate import simulate
+from shoal.papers.simulation.training import OptimizerConfig
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 PARAMETERS = 8 * 6 + 6 + 6 * 3 + 3
 BYTES = 4 * PARAMETERS

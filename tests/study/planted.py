@@ -18,7 +18,7 @@ from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.grid import Grid
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import (
+from shoal.study.trials.records import (
     CONFIRM,
     Budget,
     Evaluation,
@@ -28,7 +28,7 @@ from shoal.trials.records import (
     SearchKey,
     Trial,
 )
-from shoal.trials.space import Log, ReverseLog, Space
+from shoal.study.trials.space import Log, ReverseLog, Space
 
 METRIC = "val/classification_error"
 TEST = "test/classification_error"
@@ -164,7 +164,7 @@ class Planted:
         key = SearchKey(
             curve=winner.search.curve, global_batch=winner.search.global_batch, repeat=CONFIRM
         )
-        from shoal.trials.records import Curve, hardest
+        from shoal.study.trials.records import Curve, hardest
 
         goal = hardest(self.goals)
         trials, curves, outcomes = self.trials(key, winner, seeds), [], []
@@ -195,7 +195,7 @@ class Planted:
 
     def best(self, found: Sequence[SearchData], curve: str, batch: int) -> Trial:
         from shoal.study.analysis.search_summary import summarise
-        from shoal.trials.records import hardest
+        from shoal.study.trials.records import hardest
 
         rows = [
             summarise(d, hardest(self.goals), self.settings)

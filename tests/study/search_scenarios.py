@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from hypothesis import strategies as st
 
 from shoal.study.execution.search import SearchScheduler
-from shoal.trials.records import Budget, Evaluation, Goal, Measured
+from shoal.study.trials.records import Budget, Evaluation, Goal, Measured
 
 Points = list[tuple[int, float, bool]]
 

@@ -13,8 +13,8 @@ import torch
 from shoal.cli import main
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.papers.advice.recipe import follow_advice
 from shoal.scaling.measured import TrainingAdvice
-from shoal.study.advise.recipe import follow_advice
 from shoal.study.directory import StudyDirectory
 from shoal.study.planning.recenter import as_toml
 from shoal.study.run import begin

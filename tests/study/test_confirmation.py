@@ -6,7 +6,7 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.study.confirmation import ConfirmationScheduler, WinningTrial, median_with_misses
-from shoal.trials.records import Evaluation, Goal, Measured, Outcome, SearchKey, Trial
+from shoal.study.trials.records import Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 
 ERROR = "val/classification_error"
 EASY, HARD = Goal(metric=ERROR, value=0.3), Goal(metric=ERROR, value=0.1)

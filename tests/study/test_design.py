@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, ReverseLog, Space, StudySpec
 from shoal.study.design import draw_confirmations, draw_trials, search_seed, unit_points
-from shoal.trials.records import CONFIRM, SearchKey
-from shoal.trials.space import Linear
+from shoal.study.trials.records import CONFIRM, SearchKey
+from shoal.study.trials.space import Linear
 
 LR = Log(min=1e-3, max=1.0)
 KEY = SearchKey(curve="nesterov", global_batch=8, repeat=0)

@@ -14,7 +14,7 @@ from shoal.study import GhostBatchNorm, Workload, cross_entropy
 from shoal.study.design import draw_trials
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin, open_study
-from shoal.workloads.fingerprint import describe_code, versioned
+from shoal.study.workloads.fingerprint import describe_code, versioned
 from tests.study import kinds_of_classes
 from tests.study.test_run import spec
 
@@ -218,7 +218,7 @@ def test_a_study_that_a_release_began_on_this_python_resumes(monkeypatch):
     )
     with monkeypatch.context() as released:
         released.setattr(
-            "shoal.workloads.generated_methods.list_members", lambda k: vars(k).values()
+            "shoal.study.workloads.generated_methods.list_members", lambda k: vars(k).values()
         )
         recorded = replace(workload).fingerprint
     assert recorded not in (workload.fingerprint, workload.legacy_fingerprint)

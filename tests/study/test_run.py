@@ -25,7 +25,7 @@ from shoal.study.progress import COLUMNS, format_lines, format_title
 from shoal.study.run import begin, open_study, run_study
 from shoal.study.status import read_status, seconds_left
 from shoal.study.summary import check_missing_rows, load_analysis
-from shoal.trials.records import CONFIRM, SearchKey
+from shoal.study.trials.records import CONFIRM, SearchKey
 
 LOSS = "val/cross_entropy_error"
 

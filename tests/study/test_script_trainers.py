@@ -12,7 +12,7 @@ import torch
 from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.launcher.outputs.summary import check_goal
-from shoal.study.advise.probe import open_branches
+from shoal.papers.advice.probe import open_branches
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.pilot import inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer

@@ -17,17 +17,17 @@ from shoal.cli import main
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
+from shoal.papers.advice.probe import open_branches
+from shoal.papers.advice.recipe import follow_advice
+from shoal.papers.advice.timing_run import time_script
 from shoal.report.run import load_run
 from shoal.scaling.measured import TrainingAdvice
-from shoal.study.advise.probe import open_branches
-from shoal.study.advise.recipe import follow_advice
-from shoal.study.advise.timing_run import time_script
 from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
 from shoal.study.scripts.originals import ORIGINALS_VARIABLE
 from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
 from shoal.study.studied_script import ScriptCommand
-from shoal.trials.records import SearchKey, Trial
+from shoal.study.trials.records import SearchKey, Trial
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 

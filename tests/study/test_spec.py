@@ -26,7 +26,7 @@ from shoal.study import (
     load_spec,
 )
 from shoal.study.spec_file import format_toml, spec_from_canonical
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 TOML = """
 name = "small"

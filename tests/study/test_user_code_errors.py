@@ -10,23 +10,23 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.engines.eager import EagerEngine
-from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Discrete, Goal, Space, StudySpec
 from shoal.study.design import draw_trials
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
 from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin
 from shoal.study.status import read_status
-from shoal.trials.records import SearchKey
-from shoal.workloads.load import load_workload
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.study.trials.records import SearchKey
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 OWN = """
 import torch
 from torch import nn
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 X, Y = torch.randn(8, 3), torch.zeros(8, dtype=torch.int64)
 
@@ -130,7 +130,7 @@ def layered(width=2, p=0.5):
 """
     )
     code = (
-        "import sys; from pathlib import Path; from shoal.workloads.load import load_workload\n"
+        "import sys; from pathlib import Path; from shoal.study.workloads.load import load_workload\n"
         "print(load_workload('own.py:layered', base=Path(sys.argv[1])).fingerprint)"
     )
     # Data drawn at import is fixed by the seed, so only the closure could differ.

@@ -10,16 +10,16 @@ import torch
 from benchmarks.sync import faulty_worker
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.sync.rounds.events import ExclusionWatch
-from shoal.simulation import checkpoint
-from shoal.simulation.config import ClusterEvent, SimulationConfig
-from shoal.simulation.faults import WorkerFault
-from shoal.simulation.simulate import simulate
-from shoal.simulation.training import OptimizerConfig
+from shoal.papers.simulation import checkpoint
+from shoal.papers.simulation.config import ClusterEvent, SimulationConfig
+from shoal.papers.simulation.faults import WorkerFault
+from shoal.papers.simulation.simulate import simulate
+from shoal.papers.simulation.training import OptimizerConfig
+from shoal.study.workloads.load import load_workload
 from shoal.sync import DiLoCo, LeaderGated, Signals, SparseLoCo, Stacked
 from shoal.sync.base import Event
 from shoal.sync.scoring import UNKNOWN
 from shoal.testing.sync_task import run
-from shoal.workloads.load import load_workload
 from tests.fleet.sync.rounds.thread_fleet import ThreadFleet
 from tests.launcher.supervised import Run
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from shoal.sync import EAMSGD, EASGD, RULES, Downpour, PowerSGD
-from shoal.testing.fleets import check_in_fleets
-from shoal.testing.sync_processes import check_in_processes
-from shoal.testing.sync_server import check_server_rules
+from tests.support.fleets import check_in_fleets
+from tests.support.sync_processes import check_in_processes
+from tests.support.sync_server import check_server_rules
 from tests.sync.test_conformance import CASES, GOLDEN, label, make
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from shoal.errors import UsageError
-from shoal.simulation.network import (
+from shoal.study.network import (
     NetworkState,
     NetworkTopology,
     cost_all_gather,

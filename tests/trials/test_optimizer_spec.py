@@ -9,18 +9,18 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from shoal.engines.eager import EagerEngine
-from shoal.engines.task import Task
 from shoal.errors import UsageError
-from shoal.recipes.config import Recipe
-from shoal.recipes.training import create_optimizer, train
-from shoal.simulation.cluster import SimulatedCluster
-from shoal.simulation.config import parse_recipe
-from shoal.simulation.simulate import run_cluster
-from shoal.study.advise.recipe import describe_training
+from shoal.papers.advice.recipe import describe_training
+from shoal.papers.recipes.config import Recipe
+from shoal.papers.recipes.training import create_optimizer, train
+from shoal.papers.simulation.cluster import SimulatedCluster
+from shoal.papers.simulation.config import parse_recipe
+from shoal.papers.simulation.simulate import run_cluster
 from shoal.study.design import draw_trials
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
 from shoal.study.spec_file import spec_from, spec_from_canonical
-from shoal.workloads.load import load_workload
+from shoal.study.workloads.load import load_workload
 
 SAMPLES = 8  # Every step takes all of them, so the order does not matter.
 STEPS = 6

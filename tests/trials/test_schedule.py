@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.trials.curve_spec import lr_factor
+from shoal.study.trials.curve_spec import lr_factor
 
 
 def test_linear_decay_by_hand() -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import UsageError
-from shoal.trials.space import Discrete, Integer, Linear, Log, ReverseLog, Scale, Space
+from shoal.study.trials.space import Discrete, Integer, Linear, Log, ReverseLog, Scale, Space
 
 CONTINUOUS = [
     Linear(min=-2.0, max=3.0),

@@ -10,7 +10,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from shoal.testing import forked
+from tests.support import forked
 from tests.whole_result.launch import Program
 from tests.whole_result.records import add_recorder
 

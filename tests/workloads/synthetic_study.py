@@ -9,8 +9,8 @@ from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parame
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.design import draw_trials
 from shoal.study.execution.search import SearchScheduler, SearchState
-from shoal.testing.synthetic_curves import SyntheticCurves
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
+from tests.support.synthetic_curves import SyntheticCurves
 
 
 def carry_out(study: StudySpec, curves: SyntheticCurves, key: SearchKey) -> SearchData:

@@ -10,8 +10,8 @@ import torch
 from shoal.data.image_tasks import ImageTask
 from shoal.errors import UsageError
 from shoal.study import load_workload
-from shoal.workloads import fashion as study_fashion
-from shoal.workloads.registry import REGISTRY
+from shoal.study.workloads import fashion as study_fashion
+from shoal.study.workloads.registry import REGISTRY
 
 
 def _parameters(name: str, **settings: object) -> int:

@@ -18,15 +18,11 @@ from torch.utils.data import default_collate
 
 from shoal.data import Order
 from shoal.data.randomness import SampleRandomness
-from shoal.engines import eager
-from shoal.engines.autotuning import autotune, trials_of
-from shoal.engines.eager import EagerEngine
-from shoal.engines.task import Task
 from shoal.errors import UsageError
-from shoal.simulation.cluster import SimulatedCluster
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.simulate import run_cluster
-from shoal.simulation.training import OptimizerConfig
+from shoal.papers.simulation.cluster import SimulatedCluster
+from shoal.papers.simulation.config import SimulationConfig
+from shoal.papers.simulation.simulate import run_cluster
+from shoal.papers.simulation.training import OptimizerConfig
 from shoal.study import (
     Budget,
     CurveSpec,
@@ -38,6 +34,10 @@ from shoal.study import (
     Workload,
     cross_entropy,
 )
+from shoal.study.engines import eager
+from shoal.study.engines.autotuning import autotune, trials_of
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
 from shoal.study.execution.evaluation import StreamingEvaluator, TrialEvaluator
 from shoal.study.execution.search_run import SearchCheckpoint, load_checkpoint, save_checkpoint
 from shoal.study.run import run_study

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.workloads.fingerprint import describe_code
-from shoal.workloads.load import load_workload
-from shoal.workloads.workload import Split, Workload, classification_error, cross_entropy
+from shoal.study.workloads.fingerprint import describe_code
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Split, Workload, classification_error, cross_entropy
 
 X = torch.arange(24.0).reshape(8, 3) / 24
 Y = torch.arange(8) % 2

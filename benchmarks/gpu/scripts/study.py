@@ -10,10 +10,10 @@ from pathlib import Path
 import torch
 
 from benchmarks.gpu.scripts import probe
-from shoal.engines.autotuning import EngineChoice
-from shoal.engines.registry import EngineConfig
 from shoal.study import Budget, CurveSpec, Goal, Log, ReverseLog, Space, StudySpec
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.autotuning import EngineChoice
+from shoal.study.engines.registry import EngineConfig
 from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from benchmarks.slow_link.text import read_corpus
-from shoal.workloads.workload import Split
+from shoal.study.workloads.workload import Split
 
 DATA = Path(os.environ.get("SHOAL_GAIN_DATA", Path.home() / ".cache/shoal-gain"))
 SYMBOLS = 96

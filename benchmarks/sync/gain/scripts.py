@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.sync.gain import data
+from shoal.papers.simulation.training import OptimizerConfig
 from shoal.scaling import schedules
-from shoal.simulation.training import OptimizerConfig
-from shoal.workloads.workload import Split, Workload, cross_entropy
+from shoal.study.workloads.workload import Split, Workload, cross_entropy
 
 _WIDTH, _CONTEXT = 32, 12
 _PRETRAINING_STEPS = 3000

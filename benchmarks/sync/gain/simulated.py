@@ -14,10 +14,10 @@ import numpy as np
 
 from benchmarks.sync.gain.scripts import SCRIPTS
 from shoal.errors import DivergedError
-from shoal.simulation.cluster import SimulatedCluster, forecast_rule
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.synchronous import SynchronousScheduler
-from shoal.simulation.training import WorkerSteps
+from shoal.papers.simulation.cluster import SimulatedCluster, forecast_rule
+from shoal.papers.simulation.config import SimulationConfig
+from shoal.papers.simulation.synchronous import SynchronousScheduler
+from shoal.papers.simulation.training import WorkerSteps
 from shoal.sync import Independent, SyncRule
 from shoal.sync.last_round import without_outer_step
 from shoal.sync.output_models import estimate_margin, select_near

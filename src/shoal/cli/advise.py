@@ -237,13 +237,13 @@ def advise(
     Its answer is for one seed and one point of training, and ignores communication.
     """
     from shoal.launcher.outputs.summary import to_json
+    from shoal.papers.advice import recipe as recipes
+    from shoal.papers.advice.slow_links import compare_for_study, format_rules
+    from shoal.papers.advice.timing_run import model_step_time, time_script
     from shoal.report.run import find_run
-    from shoal.study.advise import recipe as recipes
     from shoal.study.advise.advice import advise_workers, format_options, parse_duration
     from shoal.study.advise.earlier_run import is_trainer_run
-    from shoal.study.advise.slow_links import compare_for_study, format_rules
     from shoal.study.advise.steps import select_curve
-    from shoal.study.advise.timing_run import model_step_time, time_script
     from shoal.study.pages.figures import save_advice_inputs
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
@@ -439,8 +439,8 @@ def _report_run(
     run: Path, as_json: bool, link: str | None, others: list[Path], **given: Any
 ) -> None:
     from shoal.launcher.outputs.noise_scale import FEWEST_MEASUREMENTS, format_noise
+    from shoal.papers.advice.slow_links import compare_for_run, format_rules
     from shoal.report.run import load_run
-    from shoal.study.advise.slow_links import compare_for_run, format_rules
     from shoal.study.advise.steps import InconclusiveStudyError
 
     data = load_run(run, thinned=True)
@@ -474,8 +474,8 @@ def _probe(
     run: Path, recipe: str | None, samples: int | None, max_trainings: float | None, as_json: bool
 ) -> None:
     from shoal.launcher.outputs.summary import to_json
+    from shoal.papers.advice.probe import format_probe, probe_run
     from shoal.report.run import load_run
-    from shoal.study.advise.probe import format_probe, probe_run
 
     sys.path.insert(0, str(Path.cwd()))  # The run's workers found modules there too.
     with redirect_stdout(sys.stderr):
@@ -490,9 +490,9 @@ def apply_advice(
     study: Path, reference: str, arguments: tuple[str, ...], resumed: Path | None
 ) -> tuple[str, ...]:
     """Return a recipe's arguments under ``shoal run --advice``. The user's own ``--set`` wins."""
-    from shoal.recipes.config import parse_command
+    from shoal.papers.advice.recipe import check_recipe, format_set_options
+    from shoal.papers.recipes.config import parse_command
     from shoal.scaling.measured import ADVICE_FILE
-    from shoal.study.advise.recipe import check_recipe, format_set_options
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive
 
@@ -517,8 +517,8 @@ def advise_script(
     study: Path, command: ScriptCommand, workers: int, given: RunOverrides
 ) -> RunOverrides:
     """Return a script's overrides under ``shoal run --advice``."""
+    from shoal.papers.advice.recipe import follow_advice
     from shoal.scaling.measured import ADVICE_FILE
-    from shoal.study.advise.recipe import follow_advice
     from shoal.study.spec_file import open_study
 
     spec = open_study(study)[1] if (study / "study.json").exists() else None

@@ -21,7 +21,7 @@ def recipes(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """List the built-in recipes, or show a recipe's values, each marked published, reported or ours."""
-    from shoal.recipes.config import load_recipe, read_catalog
+    from shoal.papers.recipes.config import load_recipe, read_catalog
 
     if variant and not name:
         raise UsageError("--variant needs a recipe's name.")

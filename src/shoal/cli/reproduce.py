@@ -15,8 +15,8 @@ from shoal._support.console import echo
 from shoal.cli.options import JsonFlag
 
 if TYPE_CHECKING:
-    from shoal.reproduce.context import ReproductionOptions
-    from shoal.reproduce.result import ReproductionResult
+    from shoal.papers.reproduce.context import ReproductionOptions
+    from shoal.papers.reproduce.result import ReproductionResult
 
 NOT_SHOWN = 3
 _VERDICT_COLORS = {"shown": "green", "not shown": "red"}
@@ -71,7 +71,7 @@ def dynamic(
     processes: Processes = None,
 ) -> None:
     """Dynamic Mini-batch SGD (Lin et al. 2019): ramp the learning rate when workers join."""
-    from shoal.reproduce.context import ReproductionOptions
+    from shoal.papers.reproduce.context import ReproductionOptions
 
     options = ReproductionOptions(
         is_quick=is_quick,
@@ -105,7 +105,7 @@ def batch_size(
     only: OnlyClaims = None,
 ) -> None:
     """Measuring the Effects of Data Parallelism (Shallue et al. 2019): steps against batch size."""
-    from shoal.reproduce.context import ReproductionOptions
+    from shoal.papers.reproduce.context import ReproductionOptions
 
     options = ReproductionOptions(
         is_quick=is_quick,
@@ -135,7 +135,7 @@ def leader(
     only: OnlyClaims = None,
 ) -> None:
     """Leader SGD (Teng et al. 2019): pull workers toward the one with the lowest loss."""
-    from shoal.reproduce.context import ReproductionOptions
+    from shoal.papers.reproduce.context import ReproductionOptions
 
     options = ReproductionOptions(
         is_quick=is_quick,
@@ -157,7 +157,7 @@ def models(
     only: OnlyClaims = None,
 ) -> None:
     """Claims of all three papers on narrow versions of their architectures (resumable)."""
-    from shoal.reproduce.context import ReproductionOptions
+    from shoal.papers.reproduce.context import ReproductionOptions
 
     options = ReproductionOptions(directory=directory, processes=processes, only=only or ())
     _run("models", options, as_json=as_json, strict=strict)
@@ -185,7 +185,7 @@ def cifar10(
     ] = None,
 ) -> None:
     """Claims of all three papers in their longest runs, mostly on CIFAR-10 (many CPU-hours, resumable)."""
-    from shoal.reproduce.context import ReproductionOptions
+    from shoal.papers.reproduce.context import ReproductionOptions
 
     # Each of its runs takes the whole machine.
     options = ReproductionOptions(
@@ -205,7 +205,7 @@ def loop(
     processes: Processes = None,
 ) -> None:
     """Measure, advise, train: test the advised batch policy and the predicted time (resumable)."""
-    from shoal.reproduce.context import ReproductionOptions
+    from shoal.papers.reproduce.context import ReproductionOptions
 
     options = ReproductionOptions(directory=directory, seed_base=seed_base, processes=processes)
     _run("loop", options, as_json=as_json, strict=strict)
@@ -214,8 +214,8 @@ def loop(
 def _run(name: str, options: ReproductionOptions, *, as_json: bool, strict: bool) -> None:
     from shoal.errors import ShoalError
     from shoal.launcher.rundir import check_writable
-    from shoal.reproduce.harness import run_paper
-    from shoal.reproduce.paper import load_paper
+    from shoal.papers.reproduce.harness import run_paper
+    from shoal.papers.reproduce.paper import load_paper
 
     try:
         check_writable(options.directory, "--out")  # fail before hours of training

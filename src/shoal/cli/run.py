@@ -1006,7 +1006,7 @@ def find_program(
             f"--adapt needs a script or a module, and {script} is neither. For a module, add -m."
         )
     if _is_recipe(script):
-        from shoal.recipes.config import WORKER_SCRIPT, parse_command
+        from shoal.papers.recipes.config import WORKER_SCRIPT, parse_command
 
         parse_command(str(script), all_arguments)
         runner = WORKER_SCRIPT

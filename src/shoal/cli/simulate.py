@@ -17,8 +17,8 @@ from shoal._support.names import safe_filename
 from shoal.cli.options import JsonFlag
 
 if TYPE_CHECKING:
-    from shoal.simulation.config import SimulationConfig
-    from shoal.simulation.record import SimulatedRun
+    from shoal.papers.simulation.config import SimulationConfig
+    from shoal.papers.simulation.record import SimulatedRun
 
 
 def simulate(
@@ -54,10 +54,10 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     from shoal._support.processes import interrupt_on
     from shoal.errors import ResumableStop
     from shoal.launcher.rundir import check_writable
+    from shoal.papers.simulation.checkpoint import SimulationCheckpoint
+    from shoal.papers.simulation.config import read_recipe
+    from shoal.papers.simulation.page import summarize_simulation, write_simulation
     from shoal.report.html import require_packages
-    from shoal.simulation.checkpoint import SimulationCheckpoint
-    from shoal.simulation.config import read_recipe
-    from shoal.simulation.page import summarize_simulation, write_simulation
 
     recipe = read_recipe(path)
     directory = out if out is not None else Path("simulations") / safe_filename(recipe.name)
@@ -91,7 +91,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
 
 
 def _simulate_with_progress(name: str, setup: SimulationConfig, directory: Path) -> SimulatedRun:
-    from shoal.simulation.simulate import simulate as simulated
+    from shoal.papers.simulation.simulate import simulate as simulated
 
     def show(samples: int, *, force: bool = False) -> None:
         percent = min(100 * samples // setup.samples, 100)  # The last round may exceed the budget.

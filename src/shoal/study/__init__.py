@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from shoal.study.run import run_study as run_study
     from shoal.study.spec import StudySpec as StudySpec
     from shoal.study.spec_file import load_spec as load_spec
-    from shoal.trials.curve_spec import CurveSpec as CurveSpec
-    from shoal.trials.records import Budget as Budget, Goal as Goal
-    from shoal.trials.space import (
+    from shoal.study.trials.curve_spec import CurveSpec as CurveSpec
+    from shoal.study.trials.records import Budget as Budget, Goal as Goal
+    from shoal.study.trials.space import (
         Discrete as Discrete,
         Integer as Integer,
         Linear as Linear,
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
         ReverseLog as ReverseLog,
         Space as Space,
     )
-    from shoal.workloads.ghost_norm import (
+    from shoal.study.workloads.ghost_norm import (
         GhostBatchNorm as GhostBatchNorm,
         ghost_batch_norm as ghost_batch_norm,
     )
-    from shoal.workloads.load import load_workload as load_workload
-    from shoal.workloads.metrics import SetMetric as SetMetric
-    from shoal.workloads.workload import (
+    from shoal.study.workloads.load import load_workload as load_workload
+    from shoal.study.workloads.metrics import SetMetric as SetMetric
+    from shoal.study.workloads.workload import (
         Workload as Workload,
         classification_error as classification_error,
         cross_entropy as cross_entropy,
@@ -40,12 +40,12 @@ _EXPORTS = {
     "shoal.study.run": ["run_study"],
     "shoal.study.spec": ["StudySpec"],
     "shoal.study.spec_file": ["load_spec"],
-    "shoal.trials.curve_spec": ["CurveSpec"],
-    "shoal.trials.records": ["Budget", "Goal"],
-    "shoal.trials.space": ["Discrete", "Integer", "Linear", "Log", "ReverseLog", "Space"],
-    "shoal.workloads.ghost_norm": ["GhostBatchNorm", "ghost_batch_norm"],
-    "shoal.workloads.load": ["load_workload"],
-    "shoal.workloads.metrics": ["SetMetric"],
-    "shoal.workloads.workload": ["Workload", "classification_error", "cross_entropy"],
+    "shoal.study.trials.curve_spec": ["CurveSpec"],
+    "shoal.study.trials.records": ["Budget", "Goal"],
+    "shoal.study.trials.space": ["Discrete", "Integer", "Linear", "Log", "ReverseLog", "Space"],
+    "shoal.study.workloads.ghost_norm": ["GhostBatchNorm", "ghost_batch_norm"],
+    "shoal.study.workloads.load": ["load_workload"],
+    "shoal.study.workloads.metrics": ["SetMetric"],
+    "shoal.study.workloads.workload": ["Workload", "classification_error", "cross_entropy"],
 }
 __getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]

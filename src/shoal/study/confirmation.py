@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.errors import UsageError
-from shoal.trials.records import (
+from shoal.study.trials.records import (
     Curve,
     Evaluation,
     Goal,

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from shoal.errors import UsageError
 from shoal.study.spec import FORMAT, StudySpec, canonical_json
-from shoal.trials.records import CONFIRM, SearchKey, Trial
+from shoal.study.trials.records import CONFIRM, SearchKey, Trial
 
 ASSUMED_B_CRIT = 64
 _SEEDS = 2**63

@@ -20,7 +20,7 @@ from pathlib import Path
 from shoal._support.foreign_files import list_taken, refuse_taken
 from shoal._support.fs import atomic_write
 from shoal.errors import UsageError
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 FORMAT = 1
 

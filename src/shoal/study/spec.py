@@ -17,10 +17,10 @@ from shoal.errors import UsageError
 from shoal.scaling import schedules
 from shoal.study.grid import Grid
 from shoal.study.studied_script import StudiedScript
-from shoal.trials.curve_spec import SCHEDULE_PARAMETERS, SCRIPT, CurveSpec
-from shoal.trials.records import Budget, Goal, SearchKey, hardest
-from shoal.workloads.load import load_workload
-from shoal.workloads.workload import LAZY_PREFIX, Workload, list_earlier_fingerprints
+from shoal.study.trials.curve_spec import SCHEDULE_PARAMETERS, SCRIPT, CurveSpec
+from shoal.study.trials.records import Budget, Goal, SearchKey, hardest
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import LAZY_PREFIX, Workload, list_earlier_fingerprints
 
 __all__ = ["FORMAT", "StudySpec", "canonical_json"]
 

@@ -15,10 +15,10 @@ from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 from shoal.study.grid import Grid
 from shoal.study.spec import FORMAT, StudySpec
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.optimizer_spec import OPTIMIZER_NAMES, OptimizerSpec, read_groups
-from shoal.trials.records import Budget, Goal
-from shoal.trials.space import SCALES, Scale, Space
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.optimizer_spec import OPTIMIZER_NAMES, OptimizerSpec, read_groups
+from shoal.study.trials.records import Budget, Goal
+from shoal.study.trials.space import SCALES, Scale, Space
 
 _STUDY = [entry.name for entry in dataclasses.fields(StudySpec) if entry.compare]
 _SYNONYMS = {"batch_size": "global_batches", "batch_sizes": "global_batches"}

@@ -13,15 +13,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from shoal.engines.autotuning import EngineChoice
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.design import assumed_end, assumed_steps
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.autotuning import EngineChoice
 from shoal.study.execution.claims import ClaimStore
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import spec_from_canonical
-from shoal.trials.records import CONFIRM, Goal, SearchKey, hardest
+from shoal.study.trials.records import CONFIRM, Goal, SearchKey, hardest
 
 # Before this step, start-up and the dense evaluations take far longer than the training.
 _FIRST_TIMED_STEP = 100

@@ -31,7 +31,7 @@ from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 from shoal.study.storage.store import compact
 from shoal.study.storage.user_results import BATCH_DOUBT, STEP_DOUBT
-from shoal.trials.records import TABLE_GOAL, Goal, SearchKey
+from shoal.study.trials.records import TABLE_GOAL, Goal, SearchKey
 
 
 @dataclass(frozen=True)

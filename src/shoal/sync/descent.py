@@ -68,7 +68,7 @@ def descend(
     Example:
         >>> import torch
         >>> from shoal.sync.leader import Leader
-        >>> from shoal.reproduce.leader.landscapes import DoubleWell
+        >>> from shoal.papers.reproduce.leader.landscapes import DoubleWell
         >>> rule = Leader(sync_every=1, global_sync_every=1, pull=0.1)
         >>> found = descend(rule, DoubleWell(), torch.tensor([[-0.9], [0.5]]), lr=0.1, steps=300)
         >>> [round(x, 4) for x in found.x.flatten().tolist()]     # the follower has changed wells

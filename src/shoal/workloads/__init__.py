@@ -1,1 +1,1 @@
-"""A model with its data, loss and metrics, as studies, recipes and simulations train it."""
+"""Modules that a pickled model can name for its layers, and that ``torch.load`` then imports."""

@@ -13,7 +13,7 @@ from shoal.distributed.elastic.rendezvous import ConnectivityCheck
 from shoal.distributed.elastic.state_server import StateServer
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ResumableStop, UsageError
-from shoal.testing.processes import reserve_port
+from tests.support.processes import reserve_port
 
 TIMING = ElasticTimeouts(
     heartbeat_seconds=0.001, heartbeat_timeout_seconds=0.002, silent_peer_seconds=1e-6

@@ -9,7 +9,7 @@ from shoal.distributed.base import Position
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ResumableStop
-from shoal.testing.links import Board, BoardLink
+from tests.support.links import Board, BoardLink
 
 
 def test_a_joiner_does_not_start_again_a_run_that_finished_while_it_waited(tmp_path):

@@ -19,9 +19,9 @@ from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import ExchangeFailed, ResumableStop
-from shoal.testing.coordinator import Coordinator
-from shoal.testing.links import Board, BoardLink
 from tests.distributed.toy import FAST, Toy
+from tests.support.coordinator import Coordinator
+from tests.support.links import Board, BoardLink
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

@@ -19,12 +19,12 @@ import pytest
 from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
-from shoal.testing.links import Board
-from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.distributed.coordinator import CoordinatorProcess
 from tests.distributed.toy import FAST, rows, train
 from tests.launcher.supervised import until
 from tests.nightly import draw_seeds, keep_in_ci
+from tests.support.links import Board
+from tests.support.processes import Child, ChildFailed, WorkerProcesses
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 SLOTS = 40

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, DistributedSampler, random_split
 
 import shoal
 from shoal.data.fingerprint import fingerprint_dataset
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.data_parity import build, collect, losses
+from tests.support.threads import ThreadScript, run_workers
 
 IDS = torch.arange(48)
 

@@ -16,7 +16,6 @@ import shoal
 from shoal._support.worker_env import OVERRIDES_VARIABLE
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.fleet.step.batch_policy import batch_policy
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import (
     BY_EPOCHS,
     BY_STEPS,
@@ -33,6 +32,7 @@ from tests.fleet.growth_oracle import (
     read_weights,
     train_plain,
 )
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 
 class Stream(IterableDataset):

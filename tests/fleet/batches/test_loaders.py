@@ -16,8 +16,8 @@ from torch.utils.data import (
 import shoal
 from shoal._support.journal import read
 from shoal.launcher.outputs.summary import sample_coverage
-from shoal.testing.threads import run_workers
 from tests.fleet.data_parity import SCENARIOS, build, check_parity, collect, train, train_plain
+from tests.support.threads import run_workers
 
 pytestmark = pytest.mark.slow
 

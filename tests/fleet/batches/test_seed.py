@@ -7,7 +7,7 @@ import torch
 
 import shoal
 from shoal.data import Order
-from shoal.testing.threads import run_workers
+from tests.support.threads import run_workers
 
 SAMPLES = 16
 

@@ -10,8 +10,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, RandomSampler
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, ThreadWorld, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, ThreadWorld, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, Sampler
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
+from tests.support.threads import ThreadScript, run_workers
 
 DATA = torch.arange(12.0)
 EPOCHS = 4

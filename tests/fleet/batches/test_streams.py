@@ -12,10 +12,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.data_parity import SCENARIOS, build, check_parity, collect, train, train_plain
 from tests.launcher.supervised import Run
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 

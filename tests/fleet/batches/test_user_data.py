@@ -23,9 +23,9 @@ from torch.utils.data import (
 
 import shoal
 from shoal.data import Draws, streams
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.data_parity import SCENARIOS, build, check_parity, collect, losses
 from tests.printed import count_printed
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 

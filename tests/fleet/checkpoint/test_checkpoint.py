@@ -24,8 +24,8 @@ from shoal.fleet.checkpoint import checkpointer as module
 from shoal.fleet.checkpoint import dcp_files, model_file
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.fleet.checkpoint.model_file import write_final_weights, write_weights
-from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import Run, classes, classifier, count, digest, same_bits, train
+from tests.support.threads import run_workers
 
 
 def steps(run: Path) -> list[int]:

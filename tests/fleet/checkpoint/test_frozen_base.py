@@ -7,9 +7,9 @@ from torch import nn
 import shoal
 from shoal import VirtualWorld
 from shoal.fleet.checkpoint import frozen_watch
-from shoal.testing.threads import ThreadScript, run_workers
 from tests import live_bytes
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 WIDTH = 256
 BASE_BYTES = 4 * WIDTH * WIDTH

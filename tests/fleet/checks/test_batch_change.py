@@ -8,9 +8,9 @@ import torch
 
 import shoal
 from shoal.fleet.checks.batch_change import BatchChangeCheck
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.fake_session import commit, make_session
 from tests.fleet.small_fleet import classes, classifier, train
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

@@ -9,8 +9,8 @@ import torch.nn.functional as F
 from torch import nn
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
+from tests.support.threads import ThreadScript, run_workers
 
 
 class Run:

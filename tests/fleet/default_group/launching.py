@@ -1,7 +1,7 @@
 """Start two ranks with torchrun's variables, or a script under ``shoal run``."""
 
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses, reserve_port
+from tests.support import forked
+from tests.support.processes import WorkerProcesses, reserve_port
 
 
 def run_ranks(directory, function, *arguments):

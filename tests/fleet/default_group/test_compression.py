@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.sync import AllReduce
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.default_group.launching import run_ranks
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

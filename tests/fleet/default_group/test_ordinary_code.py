@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.default_group.launching import launch
+from tests.support.threads import ThreadScript, run_workers
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 

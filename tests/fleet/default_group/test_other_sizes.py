@@ -20,10 +20,10 @@ import shoal
 from shoal.fleet.default_group import registration
 from shoal.fleet.default_group.peers import SetupPeers
 from shoal.fleet.state.wrapper_names import WrapperNames
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import X, Y, make_loader, make_model, read_weights
 from tests.fleet.scaling_oracle import impose, run_resized
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

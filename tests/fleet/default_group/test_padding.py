@@ -10,11 +10,11 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
 from shoal.launcher.outputs.summary import build_summary
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.default_group.positions import assuming_position
 from tests.fleet.default_group.test_samplers import X, make_model, survivors
 from tests.fleet.scaling_oracle import impose
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

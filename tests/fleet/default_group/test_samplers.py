@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 import shoal
 from shoal.data.epoch_readers import DatasetReader
 from shoal.fleet.state.progress import TrainingProgress
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.default_group.positions import assuming_position
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

@@ -12,11 +12,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 import shoal
 from shoal.sync import LocalSGD
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.default_group import second_model
 from tests.fleet.default_group.launching import launch, run_ranks
 from tests.fleet.default_group.second_model import FORMS, X, train
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = [
     pytest.mark.slow,

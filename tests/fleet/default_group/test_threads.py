@@ -15,8 +15,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 import shoal
 from shoal.sync import AllReduce
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = [
     pytest.mark.slow,

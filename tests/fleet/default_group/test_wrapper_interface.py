@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import shoal
-from shoal.testing.threads import run_workers
+from tests.support.threads import run_workers
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import (
     OPTIMIZERS,
     Run,
@@ -22,6 +21,7 @@ from tests.fleet.small_fleet import (
     train,
     training_state,
 )
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 
 def fresh(world: Any = None, *, seed: int = 0, norm: bool = True) -> shoal.Fleet:

@@ -9,8 +9,8 @@ from torch.nn.utils import prune
 
 import shoal
 from shoal.fleet.state.codec import PICKLE
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 X, Y = classes(50)

@@ -15,7 +15,7 @@ import torch
 
 import shoal
 from shoal.errors import UsageError
-from shoal.testing.threads import ThreadScript, run_workers
+from tests.support.threads import ThreadScript, run_workers
 
 
 def train(world=None, *, epochs=1, attempt=1, **options):

@@ -8,9 +8,9 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 import shoal
-from shoal.testing import processes
 from tests.fleet.optim.test_optimizers import WithFunction, muon_and_adamw
 from tests.fleet.small_fleet import classes, classifier
+from tests.support import processes
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 worker = pytest.importorskip("tests.parity.worker")

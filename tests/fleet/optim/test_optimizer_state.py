@@ -12,8 +12,8 @@ from torch.testing._internal.two_tensor import TwoTensor
 import shoal
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.optim.optimizer import ManagedOptimizer
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
+from tests.support.threads import ThreadScript, run_workers
 
 DATA = classes(25)  # an epoch's last step has one sample, which leaves a worker idle
 

@@ -12,9 +12,9 @@ from torch.optim import lr_scheduler as lrs
 
 import shoal
 from shoal.data import Order
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 

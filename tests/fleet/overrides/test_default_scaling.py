@@ -12,11 +12,11 @@ import shoal
 from shoal.distributed.base import Membership
 from shoal.fleet.optim.scaling import RateScaling
 from shoal.launcher.config import LaunchConfig
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.growth_oracle import make_loader, make_model, read_weights
 from tests.fleet.overrides.test_imposed_scaling import default_group, train  # noqa: F401
 from tests.fleet.scaling_oracle import BATCHES, OPTIMIZERS, impose, run_resized, train_plain
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 from tests.warm_start import run_shoal
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")

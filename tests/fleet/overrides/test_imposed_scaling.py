@@ -17,7 +17,6 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.fleet.optim.scaling import RateScaling
 from shoal.fleet.overrides.imposed_scaling import ImposedScaling
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import X, Y, make_loader, make_model, read_weights
 from tests.fleet.scaling_oracle import (
     BATCHES,
@@ -28,6 +27,7 @@ from tests.fleet.scaling_oracle import (
     train_plain,
 )
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.sync import LocalSGD
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 pytestmark = pytest.mark.slow

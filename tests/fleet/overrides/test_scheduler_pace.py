@@ -14,10 +14,10 @@ import shoal
 from shoal.distributed.virtual import VirtualWorld
 from shoal.fleet import default_group as default_group_module
 from shoal.fleet.overrides.scheduler_pace import SchedulerPace
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.growth_oracle import X, Y, make_decay, make_loader, make_model, read_weights
 from tests.fleet.scaling_oracle import OPTIMIZERS, impose, run_resized, train_plain
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

@@ -12,7 +12,7 @@ from tqdm import tqdm
 
 import shoal
 from shoal.sync import LocalSGD
-from shoal.testing.threads import ThreadScript, run_workers
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

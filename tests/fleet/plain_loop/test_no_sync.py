@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader
 import shoal
 from shoal.scaling import Linear
 from shoal.sync import AllReduce
-from shoal.testing.threads import Ended, ThreadScript, ThreadWorld, run_workers
 from tests.printed import count_printed
+from tests.support.threads import Ended, ThreadScript, ThreadWorld, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.sync import Leader
-from shoal.testing.threads import ThreadScript, run_workers
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

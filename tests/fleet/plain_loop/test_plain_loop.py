@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.scaling import Linear
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.default_group.launching import launch, run_ranks
 from tests.printed import count_printed
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

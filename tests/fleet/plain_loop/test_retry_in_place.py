@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.sync import AllReduce
-from shoal.testing.threads import ThreadScript, run_workers
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = [
     pytest.mark.slow,

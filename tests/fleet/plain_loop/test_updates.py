@@ -12,10 +12,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 import shoal
 from shoal.distributed.virtual import VirtualWorld
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.examples.test_guides import find_blocks, run_example, select_side
 from tests.fleet.default_group.launching import launch
 from tests.printed import count_printed
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

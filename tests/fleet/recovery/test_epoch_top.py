@@ -11,8 +11,8 @@ import shoal
 from shoal.errors import ExchangeFailed
 from shoal.fleet.evaluation import evaluator
 from shoal.fleet.state.progress import EvaluationState
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import accuracy, classes, classifier
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 DATA = classes(24)
 LEADER = shoal.sync.Leader(sync_every=1)

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

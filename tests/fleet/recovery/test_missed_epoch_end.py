@@ -9,7 +9,7 @@ import shoal
 from shoal.errors import ExchangeFailed
 from shoal.fleet.checks import consistency
 from shoal.fleet.evaluation import evaluator
-from shoal.testing.threads import ThreadScript, ThreadWorld, run_workers
+from tests.support.threads import ThreadScript, ThreadWorld, run_workers
 
 EPOCHS = 2
 STEPS_PER_EPOCH = 2

@@ -12,8 +12,8 @@ import shoal
 from shoal.distributed.elastic.peers import PeerInfo
 from shoal.distributed.elastic.rank_store import choose_keeper
 from shoal.fleet.state.parts import Ownership, Part
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 X = torch.arange(24.0)[:, None] / 24
 SCORES = [0.5, 0.9, 0.8, 0.7]

@@ -16,7 +16,6 @@ import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.distributed.transfer.serialization import decode, encode
 from shoal.fleet.state.codec import ValueCodec
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import (
     OPTIMIZERS,
     Run,
@@ -28,6 +27,7 @@ from tests.fleet.small_fleet import (
     training_state,
 )
 from tests.printed import list_warnings
+from tests.support.threads import Ended, ThreadScript, run_workers
 from tests.survivors import survivors
 
 RULES = [

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import shoal
-from shoal.testing.threads import run_workers
+from tests.support.threads import run_workers
 
 
 def train(world, epochs, samples, action=None, rank=0):

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import (
     OPTIMIZERS,
     accuracy,
@@ -25,6 +24,7 @@ from tests.fleet.small_fleet import (
     train,
 )
 from tests.nightly import given_examples
+from tests.support.threads import Ended, ThreadScript, run_workers
 from tests.survivors import survivors
 
 Seen = list[tuple[int, int, dict[str, float]]]

@@ -13,8 +13,8 @@ from torch import nn
 import shoal
 from shoal import VirtualWorld
 from shoal.data import Order
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import Counter, accuracy, classes, classifier, plain, same_bits, train
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 WHERE = ["before backward", "before step", "between micro-batches", "after step", "end of epoch"]
 

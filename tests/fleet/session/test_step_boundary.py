@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, ThreadWorld, run_workers
+from tests.support.threads import Ended, ThreadScript, ThreadWorld, run_workers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored .* <generator object Fleet")
 

@@ -8,9 +8,9 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, same_bits, train
 from tests.nightly import keep_in_ci
+from tests.support.threads import ThreadScript, run_workers
 from tests.warm_start import run_shoal
 
 RULES = [shoal.sync.AllReduce(), shoal.sync.Leader(sync_every=3, pull=0.1), shoal.sync.PowerSGD()]

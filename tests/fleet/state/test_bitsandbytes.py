@@ -13,8 +13,8 @@ from shoal._support.trees import read_bytes
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.frozen import list_frozen
 from shoal.fleet.state.weights import find_copied_parameter, load_model_state
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 bnb = pytest.importorskip("bitsandbytes")

@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
+from tests.support.threads import ThreadScript, run_workers
 
 
 def seed_all(seed):

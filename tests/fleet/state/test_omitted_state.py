@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
+from tests.support.threads import ThreadScript, run_workers
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 

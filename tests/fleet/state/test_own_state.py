@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import shoal
 from shoal.fleet.state.plain_values import InPlaceState
 from shoal.sync import AllReduce, LocalSGD
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 
 def start(**options):

@@ -10,8 +10,8 @@ from torch import nn
 
 import shoal
 from shoal.errors import UsageError
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 X = torch.arange(16.0)[:, None] / 16
 

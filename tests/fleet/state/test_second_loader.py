@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, get_worker_info
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 SAMPLES = torch.arange(10.0)
 STEPS = 8

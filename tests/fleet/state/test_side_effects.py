@@ -17,8 +17,8 @@ from torch.distributed.checkpoint.state_dict import (
 import shoal
 from shoal.fleet.state.parts import Part
 from shoal.fleet.state.side_effects import saving
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 StatefulDataLoader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
 pytestmark = pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")  # in torchdata

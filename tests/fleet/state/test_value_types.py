@@ -30,8 +30,8 @@ from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.plain_values import InPlaceState
 from shoal.fleet.state.released_values import upgrade, upgrade_optimizer
 from shoal.fleet.state.scheduler_state import SchedulerState
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 Point = namedtuple("Point", "x y")
 Phase = enum.Enum("Phase", "EARLY MIDDLE LATE", start=0)

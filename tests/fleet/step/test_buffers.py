@@ -15,9 +15,9 @@ from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest, train
 from tests.nightly import given_examples
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 

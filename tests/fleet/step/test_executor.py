@@ -11,8 +11,8 @@ from torch import nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, Run, classes, classifier, plain, same_bits, train
+from tests.support.threads import ThreadScript, run_workers
 
 
 def on_threads(workers: int, script: ThreadScript | None = None, **settings: Any) -> list[Run]:

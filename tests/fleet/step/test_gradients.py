@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 import shoal
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
 from tests.fleet.step.recipes import SAMPLES, Recipe, assert_same_state
+from tests.support.threads import ThreadScript, run_workers
 from tests.warm_start import run_shoal
 
 MASK = (torch.arange(8) >= 4).float()[:, None]

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualWorld
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import Run, classes, classifier, plain, same_bits, train
+from tests.support.threads import ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 

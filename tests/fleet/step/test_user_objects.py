@@ -21,10 +21,10 @@ from torch.utils.checkpoint import checkpoint
 
 import shoal
 from shoal.fleet.sync.rounds.flat import FlatWeights
-from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import classes, classifier
 from tests.fleet.step.recipes import Recipe, assert_same_state
 from tests.printed import list_warnings
+from tests.support.threads import run_workers
 
 
 def init(model: nn.Module, **options: Any) -> shoal.Fleet:

@@ -21,11 +21,11 @@ import shoal
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.fleet import recorder
 from shoal.fleet.strategies import balance
-from shoal.testing.links import BoardLink
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier, digest, same_bits
 from tests.fleet.test_real_fleet import Run
 from tests.printed import list_warnings
+from tests.support.links import BoardLink
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,9 @@ import shoal
 from shoal.distributed.base import Membership
 from shoal.fleet.step.batch_policy import Constant
 from shoal.fleet.step.plan import Batching
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest
 from tests.nightly import given_examples
+from tests.support.threads import ThreadScript, run_workers
 from tests.survivors import survivors
 
 Sent = dict[int, dict[int, list[tuple[tuple[int, ...], torch.dtype]]]]

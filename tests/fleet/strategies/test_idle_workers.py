@@ -16,8 +16,8 @@ from shoal.check.doctor.training import batch_checks
 from shoal.data.shares import shares
 from shoal.errors import ExchangeFailed, ResumableStop
 from shoal.fleet.step.batch_policy import idle_workers, micro_batch_for_all
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier, train
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 
 def idle_lines(text: str) -> list[str]:

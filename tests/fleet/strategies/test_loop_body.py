@@ -11,8 +11,8 @@ from torch.optim.swa_utils import AveragedModel
 
 import shoal
 from shoal.data import Order
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import accuracy, classes, classifier, same_bits, train
+from tests.support.threads import Ended, ThreadScript, run_workers
 from tests.survivors import survivors
 
 DATA = classes(25)  # with a global batch of 12, an epoch's last step has one sample

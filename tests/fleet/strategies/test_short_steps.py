@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 import shoal
 from shoal.distributed.virtual import VirtualWorld
 from shoal.fleet.strategies import short_steps
-from shoal.testing.threads import ThreadScript, run_workers
+from tests.support.threads import ThreadScript, run_workers
 
 X = torch.randn(21, 4, generator=torch.Generator().manual_seed(0))
 

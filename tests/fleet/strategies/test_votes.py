@@ -16,7 +16,7 @@ from shoal.fleet.sharding.model import ShardedModel
 from shoal.fleet.step.exchange import GradientExchange
 from shoal.fleet.step.header import StepHeader
 from shoal.fleet.sync.groups import broadcast
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.support.threads import Ended, ThreadScript, run_workers
 
 DATA = torch.linspace(-1, 2, 6, dtype=torch.float64).view(6, 1)
 

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from shoal.errors import UsageError
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_printed
+from tests.support.threads import ThreadScript, run_workers
 
 SCRIPT = """
 import torch, shoal

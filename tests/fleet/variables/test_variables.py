@@ -25,8 +25,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
 from shoal.errors import UsageError
-from shoal.testing.threads import ThreadScript, run_workers
 from tests.printed import list_warnings
+from tests.support.threads import ThreadScript, run_workers
 
 X = torch.arange(8.0)[:, None] / 8
 best_score = math.inf

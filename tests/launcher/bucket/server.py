@@ -13,9 +13,9 @@ import pytest
 from shoal._support.bucket import Bucket
 from shoal._support.processes import die_with_parent
 from shoal.errors import UsageError
-from shoal.testing.processes import reserve_port
 from tests.launcher.supervised import until
 from tests.prerequisites import require
+from tests.support.processes import reserve_port
 
 KEY_ID = "dummy-key-id"
 SECRET = "dummy-secret-key"

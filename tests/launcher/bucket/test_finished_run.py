@@ -5,8 +5,8 @@ import os
 import pytest
 
 from shoal._support.bucket import Bucket
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 
 @pytest.mark.processes

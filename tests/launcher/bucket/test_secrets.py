@@ -10,9 +10,9 @@ import pytest
 
 from shoal._support.bucket import Bucket
 from shoal.cli import main
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
 from tests.launcher.bucket import server
+from tests.support import forked
+from tests.support.processes import WorkerProcesses
 
 MARK = "marked-s3cret"
 SCRIPT = Path(__file__).with_name("secret_script.py")

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from shoal.errors import ResumableStop
-from shoal.reproduce.batch_size import comparison
-from shoal.reproduce.paper import load_paper
+from shoal.papers.reproduce.batch_size import comparison
+from shoal.papers.reproduce.paper import load_paper
 from shoal.study.analysis.intervals import ConfidenceInterval
 from tests.reproduce.support import run, select, shown
 

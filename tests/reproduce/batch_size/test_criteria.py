@@ -5,12 +5,12 @@ import math
 
 import pytest
 
-from shoal.reproduce.batch_size import quadratic, verdicts
-from shoal.reproduce.batch_size.studies import AnalyzedStudy, mean_steps, recenter_spec
-from shoal.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
+from shoal.papers.reproduce.batch_size import quadratic, verdicts
+from shoal.papers.reproduce.batch_size.studies import AnalyzedStudy, mean_steps, recenter_spec
+from shoal.papers.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
 from shoal.study import Budget, Grid, Log, Space, StudySpec
 from shoal.study.spec_file import spec_from
-from shoal.testing.synthetic_curves import SyntheticCurves
+from tests.support.synthetic_curves import SyntheticCurves
 from tests.workloads import synthetic_study
 
 # Keep the module on one worker so that its fixtures are built once.

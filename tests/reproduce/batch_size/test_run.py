@@ -10,20 +10,20 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.batch_size import comparison, crosscheck, rederive, studies, verdicts
-from shoal.reproduce.batch_size import run as runs
-from shoal.reproduce.context import ReproductionOptions
-from shoal.reproduce.harness import run_paper
-from shoal.reproduce.paper import ClaimVerdict
-from shoal.reproduce.result import ReproductionResult
+from shoal.papers.reproduce.batch_size import comparison, crosscheck, rederive, studies, verdicts
+from shoal.papers.reproduce.batch_size import run as runs
+from shoal.papers.reproduce.context import ReproductionOptions
+from shoal.papers.reproduce.harness import run_paper
+from shoal.papers.reproduce.paper import ClaimVerdict
+from shoal.papers.reproduce.result import ReproductionResult
 from shoal.study import Budget, Log, ReverseLog, Space, StudySpec, load_workload
 from shoal.study.analysis.tables import read_study
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin, run_study
 from shoal.study.spec_file import spec_from
-from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 from tests.reproduce.support import select
+from tests.support.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 
 # Keep the module on one worker so that its fixtures are built once.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("batch_size_run")]

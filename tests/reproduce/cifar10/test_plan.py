@@ -9,14 +9,19 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
-from shoal.reproduce.cifar10 import forecast
-from shoal.reproduce.cifar10.forecast import Spread
-from shoal.reproduce.cifar10.plan import list_planned_runs, load_plan
-from shoal.reproduce.cifar10.run import _TRAINERS, check_seeds, run_experiment, select_recorded
-from shoal.reproduce.context import ExperimentContext, ReproductionOptions
-from shoal.reproduce.harness import run_paper
-from shoal.reproduce.paper import load_paper
-from shoal.reproduce.statistics import estimate_interval
+from shoal.papers.reproduce.cifar10 import forecast
+from shoal.papers.reproduce.cifar10.forecast import Spread
+from shoal.papers.reproduce.cifar10.plan import list_planned_runs, load_plan
+from shoal.papers.reproduce.cifar10.run import (
+    _TRAINERS,
+    check_seeds,
+    run_experiment,
+    select_recorded,
+)
+from shoal.papers.reproduce.context import ExperimentContext, ReproductionOptions
+from shoal.papers.reproduce.harness import run_paper
+from shoal.papers.reproduce.paper import load_paper
+from shoal.papers.reproduce.statistics import estimate_interval
 
 RESULTS = Path(__file__).parents[3] / "results" / "cifar10"
 PAPER = load_paper("cifar10")

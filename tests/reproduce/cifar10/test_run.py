@@ -12,14 +12,14 @@ import torch
 from scipy.stats import mannwhitneyu, ttest_ind
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.recipes.models import cnn7
-from shoal.recipes.smoke_data import write_smoke_data
-from shoal.reproduce.cifar10 import criteria, precision, training
-from shoal.reproduce.cifar10.run import _TRAINERS, select_recorded
-from shoal.reproduce.models import workloads
-from shoal.reproduce.paper import load_paper, merge
-from shoal.reproduce.result import describe_environment
-from shoal.reproduce.statistics import estimate_censored_shift
+from shoal.papers.recipes.models import cnn7
+from shoal.papers.recipes.smoke_data import write_smoke_data
+from shoal.papers.reproduce.cifar10 import criteria, precision, training
+from shoal.papers.reproduce.cifar10.run import _TRAINERS, select_recorded
+from shoal.papers.reproduce.models import workloads
+from shoal.papers.reproduce.paper import load_paper, merge
+from shoal.papers.reproduce.result import describe_environment
+from shoal.papers.reproduce.statistics import estimate_censored_shift
 from tests.reproduce.support import run, select, shown
 
 PAPER = load_paper("cifar10")

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from shoal.reproduce.dynamic.quadratic import LossResponse
-from shoal.reproduce.paper import ClaimVerdict, load_paper
+from shoal.papers.reproduce.dynamic.quadratic import LossResponse
+from shoal.papers.reproduce.paper import ClaimVerdict, load_paper
 from tests.reproduce.support import shown
 
 PAPER = load_paper("dynamic")

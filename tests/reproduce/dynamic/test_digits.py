@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.reproduce.dynamic import digits
-from shoal.reproduce.dynamic.stepping import RateScheduler
-from shoal.reproduce.paper import load_paper
-from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP
+from shoal.papers.reproduce.dynamic import digits
+from shoal.papers.reproduce.dynamic.stepping import RateScheduler
+from shoal.papers.reproduce.paper import load_paper
+from shoal.papers.reproduce.problems.digits_mlp import DigitsTask, StackedMLP
 from shoal.scaling import Legw, schedules
 from shoal.scaling.base import GradientNoise, Rule
 from shoal.scaling.registry import by_name

@@ -11,10 +11,10 @@ from torch import nn
 
 from shoal.data import Order
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.dynamic import long
-from shoal.reproduce.dynamic.long import build_cnn, evaluate
-from shoal.reproduce.paper import load_paper, merge
-from shoal.reproduce.runs import train_method
+from shoal.papers.reproduce.dynamic import long
+from shoal.papers.reproduce.dynamic.long import build_cnn, evaluate
+from shoal.papers.reproduce.paper import load_paper, merge
+from shoal.papers.reproduce.runs import train_method
 from tests.reproduce.support import run, select, shown
 
 SMALL = {"seeds": [1, 2, 3], "training": {"epochs": 3, "block_epochs": 1, "worker_samples": 4}}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shoal.reproduce.dynamic import quadratic
+from shoal.papers.reproduce.dynamic import quadratic
 from tests.reproduce.support import create_context
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]

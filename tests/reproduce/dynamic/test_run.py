@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from shoal.reproduce.context import ReproductionOptions
-from shoal.reproduce.dynamic import digits, long
-from shoal.reproduce.paper import load_paper
+from shoal.papers.reproduce.context import ReproductionOptions
+from shoal.papers.reproduce.dynamic import digits, long
+from shoal.papers.reproduce.paper import load_paper
 from tests.reproduce import support
 from tests.reproduce.support import select
 
@@ -29,7 +29,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     images = SimpleNamespace(train=(pixels[:32], labels[:32]), test=(pixels[32:], labels[32:]))
     monkeypatch.setattr(long, "load_images", lambda: images)
     monkeypatch.setattr(
-        "shoal.reproduce.paper.load_paper", lambda name: select(name, {"long": LONG})
+        "shoal.papers.reproduce.paper.load_paper", lambda name: select(name, {"long": LONG})
     )
     return monkeypatch
 
@@ -42,7 +42,7 @@ def test_command_writes_files_and_prints_results(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(
-        "shoal.reproduce.paper.load_paper",
+        "shoal.papers.reproduce.paper.load_paper",
         lambda name: select(name, {"quadratic": {}, "digits": TINY, "long": {}}),
     )
     code, shown, logs = call("--quick", "--out", str(tmp_path / "d"))

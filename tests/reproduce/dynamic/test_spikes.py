@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from shoal.reproduce.dynamic.spikes import around_scale_outs, scale_outs, spikes
+from shoal.papers.reproduce.dynamic.spikes import around_scale_outs, scale_outs, spikes
 
 
 def made_up() -> tuple[np.ndarray, np.ndarray]:

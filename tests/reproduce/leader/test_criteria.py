@@ -9,13 +9,17 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.reproduce.leader import comparison as compare
-from shoal.reproduce.leader import equivalence
-from shoal.reproduce.leader.comparison import ComparisonSettings, MethodComparison, RunMetrics
-from shoal.reproduce.leader.methods import CONTROL, ELASTIC, LOCAL, LSGD, SYNC, make_case
-from shoal.reproduce.leader.training import round_bytes
-from shoal.reproduce.paper import ClaimVerdict, load_paper
-from shoal.reproduce.statistics import estimate, format_mean_error
+from shoal.papers.reproduce.leader import comparison as compare
+from shoal.papers.reproduce.leader import equivalence
+from shoal.papers.reproduce.leader.comparison import (
+    ComparisonSettings,
+    MethodComparison,
+    RunMetrics,
+)
+from shoal.papers.reproduce.leader.methods import CONTROL, ELASTIC, LOCAL, LSGD, SYNC, make_case
+from shoal.papers.reproduce.leader.training import round_bytes
+from shoal.papers.reproduce.paper import ClaimVerdict, load_paper
+from shoal.papers.reproduce.statistics import estimate, format_mean_error
 from shoal.study.rate_search import TuningResult, tune
 from tests.reproduce.support import create_context
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from shoal.reproduce.jobs import JobPool
-from shoal.reproduce.leader import cluster, equivalence, theorems
-from shoal.reproduce.leader import comparison as compare
-from shoal.reproduce.leader.methods import (
+from shoal.papers.reproduce.jobs import JobPool
+from shoal.papers.reproduce.leader import cluster, equivalence, theorems
+from shoal.papers.reproduce.leader import comparison as compare
+from shoal.papers.reproduce.leader.methods import (
     CONTROL,
     LSGD,
     MODELS,
@@ -17,14 +17,14 @@ from shoal.reproduce.leader.methods import (
     MethodConfig,
     PeriodicIndependent,
 )
-from shoal.reproduce.leader.training import round_bytes, train
-from shoal.reproduce.paper import ClaimVerdict, resolve
-from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.faults import WorkerFault
-from shoal.simulation.training import OptimizerConfig
+from shoal.papers.reproduce.leader.training import round_bytes, train
+from shoal.papers.reproduce.paper import ClaimVerdict, resolve
+from shoal.papers.reproduce.problems.gaussian_mixture import gaussian_mixture
+from shoal.papers.simulation.config import SimulationConfig
+from shoal.papers.simulation.faults import WorkerFault
+from shoal.papers.simulation.training import OptimizerConfig
+from shoal.study.workloads.load import load_workload
 from shoal.sync import EASGD, Independent, Leader
-from shoal.workloads.load import load_workload
 from tests.reproduce.support import create_context
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]

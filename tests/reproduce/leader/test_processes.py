@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.reproduce.leader import process_worker, processes
-from shoal.reproduce.leader.processes import ProcessRunResult
-from shoal.reproduce.paper import ClaimVerdict, load_paper
+from shoal.papers.reproduce.leader import process_worker, processes
+from shoal.papers.reproduce.leader.processes import ProcessRunResult
+from shoal.papers.reproduce.paper import ClaimVerdict, load_paper
 from shoal.sync import Independent
 from tests.reproduce.support import create_context
 

@@ -12,10 +12,10 @@ import torch
 import shoal
 from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.reproduce.leader.comparison import QUORUM_REQUEST_BYTES, coordinator_bytes
+from shoal.papers.reproduce.leader.comparison import QUORUM_REQUEST_BYTES, coordinator_bytes
 from shoal.sync import Leader
-from shoal.testing.coordinator import Coordinator
-from shoal.testing.links import Board, BoardLink
+from tests.support.coordinator import Coordinator
+from tests.support.links import Board, BoardLink
 
 
 @pytest.mark.processes

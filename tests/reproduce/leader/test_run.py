@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from shoal.reproduce.leader import comparison, long
-from shoal.reproduce.paper import load_paper
-from shoal.workloads.load import load_workload
+from shoal.papers.reproduce.leader import comparison, long
+from shoal.papers.reproduce.paper import load_paper
+from shoal.study.workloads.load import load_workload
 from tests.reproduce import support
 from tests.reproduce.support import select
 
@@ -36,7 +36,9 @@ def call(*arguments: str) -> tuple[int, str, str]:
 
 
 def use(monkeypatch: pytest.MonkeyPatch, changes: dict) -> None:
-    monkeypatch.setattr("shoal.reproduce.paper.load_paper", lambda name: select(name, changes))
+    monkeypatch.setattr(
+        "shoal.papers.reproduce.paper.load_paper", lambda name: select(name, changes)
+    )
 
 
 @pytest.fixture
@@ -83,7 +85,7 @@ def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
     short: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     assert call("--json", "--strict", "--out", str(tmp_path))[0] == 0
-    short.setattr("shoal.reproduce.leader.theorems.decrease_ratio", lambda *case: 2.0)
+    short.setattr("shoal.papers.reproduce.leader.theorems.decrease_ratio", lambda *case: 2.0)
     assert call("--json", "--strict", "--out", str(tmp_path))[0] == 3
     assert call("--json", "--out", str(tmp_path))[0] == 0
 

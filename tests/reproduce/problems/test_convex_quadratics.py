@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from shoal.reproduce.leader import theorems as quadratics
-from shoal.reproduce.leader.theorems import ConvexQuadratic
+from shoal.papers.reproduce.leader import theorems as quadratics
+from shoal.papers.reproduce.leader.theorems import ConvexQuadratic
 from shoal.sync import Leader
 from shoal.sync.descent import descend
 

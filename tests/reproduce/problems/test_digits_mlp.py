@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.reproduce.problems.counter_rng import keyed_integers
-from shoal.reproduce.problems.digits_mlp import (
+from shoal.papers.reproduce.problems.counter_rng import keyed_integers
+from shoal.papers.reproduce.problems.digits_mlp import (
     DigitsTask,
     StackedMLP,
     evaluate,

@@ -7,8 +7,8 @@ from itertools import groupby
 import pytest
 import torch
 
-from shoal.reproduce.leader import landscapes as rings
-from shoal.reproduce.leader.landscapes import (
+from shoal.papers.reproduce.leader import landscapes as rings
+from shoal.papers.reproduce.leader.landscapes import (
     DoubleWell,
     SincLandscape,
 )

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.reproduce.dynamic.long import build_cnn, evaluate
+from shoal.papers.reproduce.dynamic.long import build_cnn, evaluate
 
 
 def test_weights_come_from_the_seed_and_leave_the_global_generator_alone() -> None:

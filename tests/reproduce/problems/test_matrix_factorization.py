@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from shoal.reproduce.leader.landscapes import (
+from shoal.papers.reproduce.leader.landscapes import (
     MatrixFactorization,
     elastic_floor,
 )

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
+from shoal.papers.reproduce.problems.noisy_quadratic import NoisyQuadratic
 
 
 def test_moments_equal_those_of_many_sampled_runs() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from shoal.reproduce.batch_size.quadratic import (
+from shoal.papers.reproduce.batch_size.quadratic import (
     HeavyBallRisk,
     QuadraticTask,
     RiskModel,
@@ -16,7 +16,7 @@ from shoal.reproduce.batch_size.quadratic import (
     sgd_optima,
     steps_to_goal,
 )
-from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
+from shoal.papers.reproduce.problems.noisy_quadratic import NoisyQuadratic
 
 BATCHES = [4**k for k in range(1, 11)]
 # From an independent implementation: 120 learning rates, and 40 x 15 settings for momentum.

@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 
 from shoal.cli import main
-from shoal.recipes.config import parse_command
-from shoal.recipes.training import open_workload, train
+from shoal.papers.advice.recipe import format_recipe, plan_command_steps
+from shoal.papers.recipes.config import parse_command
+from shoal.papers.recipes.training import open_workload, train
 from shoal.scaling import Measured
 from shoal.study import CurveSpec, load_spec, run_study
 from shoal.study.advise.advice import advise_workers, format_options
-from shoal.study.advise.recipe import format_recipe, plan_command_steps
 from shoal.study.advise.step_time import StepTime, summarize_steps
 from shoal.study.advise.steps import (
     SettingsPredictor,

@@ -21,7 +21,7 @@ from shoal.launcher.outputs.noise_scale import (
 from shoal.launcher.outputs.summary import build_summary
 from shoal.report import write_run_report
 from shoal.report.run import load_run
-from shoal.testing.threads import run_workers
+from tests.support.threads import run_workers
 
 X = torch.randn(4096, 40, generator=torch.Generator().manual_seed(0))
 Y = X[:, 0] + 0.5 * torch.randn(4096, generator=torch.Generator().manual_seed(1))

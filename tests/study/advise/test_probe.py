@@ -10,10 +10,10 @@ import torch
 
 from shoal.cli import main
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
-from shoal.recipes.config import parse_command
-from shoal.recipes.training import open_workload, train
+from shoal.papers.advice.probe import BranchTrainer, choose_branch_samples, search_batches
+from shoal.papers.recipes.config import parse_command
+from shoal.papers.recipes.training import open_workload, train
 from shoal.scaling.schedules import linear_decay
-from shoal.study.advise.probe import BranchTrainer, choose_branch_samples, search_batches
 from shoal.study.advise.steps import InconclusiveStudyError
 
 WORKLOAD = """

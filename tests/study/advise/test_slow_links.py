@@ -11,8 +11,8 @@ from shoal.errors import UsageError
 from shoal.fleet.overrides.imposed_sync import impose_sync
 from shoal.fleet.strategies.factory import RoundOptions
 from shoal.launcher.worker import module_main
-from shoal.recipes.config import WORKER_SCRIPT
-from shoal.study.advise.slow_links import compare_rules, fit_period, format_rules, model_round
+from shoal.papers.advice.slow_links import compare_rules, fit_period, format_rules, model_round
+from shoal.papers.recipes.config import WORKER_SCRIPT
 from shoal.study.advise.step_time import LINKS, parse_link
 from shoal.sync import LocalSGD
 from tests.study.advise.test_advise import TABLE, TIMING, import_table

@@ -15,13 +15,13 @@ from shoal.cli import main
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.errors import UsageError
 from shoal.launcher.membership.registry import WorkerRegistry
-from shoal.recipes.config import parse_command
+from shoal.papers.advice.recipe import format_set_options
+from shoal.papers.recipes.config import parse_command
 from shoal.scaling import Measured
-from shoal.study.advise.recipe import format_set_options
-from shoal.testing.threads import run_workers
 from tests.launcher.supervised import until
 from tests.scaling.test_measured import ADVICE
 from tests.study.advise.test_advise import TABLE, WORKLOAD, import_table, train_recipe
+from tests.support.threads import run_workers
 
 X = torch.randn(512, 16, generator=torch.Generator().manual_seed(0))
 RECIPE = """

@@ -19,8 +19,8 @@ from shoal.study.analysis.boundaries import (
 )
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, summarise
 from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult
-from shoal.trials.records import Goal, SearchKey, Trial
-from shoal.trials.space import Discrete, Integer, Linear, Log, ReverseLog, Space
+from shoal.study.trials.records import Goal, SearchKey, Trial
+from shoal.study.trials.space import Discrete, Integer, Linear, Log, ReverseLog, Space
 from tests.study.planted import Planted, Truth
 
 GOAL = Goal(metric="val/error", value=0.1)

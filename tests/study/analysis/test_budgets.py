@@ -19,7 +19,7 @@ from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import StudyTables
 from shoal.study.pages.study import list_warnings, tabulate_late_divergence
-from shoal.trials.records import Budget, Curve, Outcome
+from shoal.study.trials.records import Budget, Curve, Outcome
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 FULL = Planted(

@@ -21,7 +21,7 @@ from shoal.study.analysis.compare import (
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.search_summary import AnalysisSettings
 from shoal.study.analysis.steps_to_result import GoalStatus
-from shoal.trials.records import Budget, Goal, SearchKey
+from shoal.study.trials.records import Budget, Goal, SearchKey
 from tests.study.analysis.test_fit import POWERS, curve, made
 
 

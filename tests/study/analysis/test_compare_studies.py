@@ -22,8 +22,8 @@ from shoal.study.analysis.tables import StudyTables
 from shoal.study.pages.figures import plot_optima, plot_samples
 from shoal.study.pages.study import tabulate_steps
 from shoal.study.summary import noise_scales
-from shoal.trials.records import Budget, Goal
-from shoal.trials.space import Log, Space
+from shoal.study.trials.records import Budget, Goal
+from shoal.study.trials.space import Log, Space
 from tests.study.planted import METRIC, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.

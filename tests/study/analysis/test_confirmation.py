@@ -11,7 +11,7 @@ from shoal.study.analysis.intervals import summarize_confirmations
 from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
+from shoal.study.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
 from tests.study.planted import METRIC, Planted, Truth, list_crossings
 
 STUDY = Planted(truths={"sgd": Truth(luck=0.3)}, batches=(8, 64), repeats=2)

@@ -21,9 +21,9 @@ from shoal.study.analysis.search_summary import AnalysisSettings, summarise
 from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.spec import StudySpec
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome, SearchKey
-from shoal.trials.space import Log, Space
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome, SearchKey
+from shoal.study.trials.space import Log, Space
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.

@@ -22,7 +22,7 @@ from shoal.study.analysis.budgets import (
 )
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SearchData
-from shoal.trials.records import Outcome, SearchKey
+from shoal.study.trials.records import Outcome, SearchKey
 from tests.study.brute_force import steps as brute_steps
 from tests.study.planted import METRIC, Planted, Truth
 

@@ -21,7 +21,7 @@ from shoal.study.analysis.fit import (
 from shoal.study.analysis.search_summary import SearchSummary, summarise
 from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult
 from shoal.study.grid import Grid
-from shoal.trials.records import Goal, SearchKey
+from shoal.study.trials.records import Goal, SearchKey
 from tests.study.planted import METRIC, Planted, Truth
 
 GOAL = Goal(metric=METRIC, value=0.1)

@@ -15,7 +15,7 @@ from shoal.study.analysis.intervals import (
     repeated_steps,
 )
 from shoal.study.analysis.search_summary import SearchSummary
-from shoal.trials.records import Goal
+from shoal.study.trials.records import Goal
 from tests.study.analysis.test_fit import made
 
 

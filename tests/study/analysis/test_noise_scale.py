@@ -10,8 +10,6 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.engines.eager import EagerEngine
-from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.analysis.noise_scale import (
     NoiseMeasurement,
@@ -21,10 +19,12 @@ from shoal.study.analysis.noise_scale import (
 )
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary
 from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.records import Goal, SearchKey, Trial
-from shoal.trials.space import Log, Space
-from shoal.workloads.workload import Workload
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.records import Goal, SearchKey, Trial
+from shoal.study.trials.space import Log, Space
+from shoal.study.workloads.workload import Workload
 
 SMALL, LARGE = 8, 64
 

@@ -16,8 +16,8 @@ from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
 from shoal.study.storage.store import compact
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import Budget, Goal, SearchKey
-from shoal.trials.space import Log, Space
+from shoal.study.trials.records import Budget, Goal, SearchKey
+from shoal.study.trials.space import Log, Space
 from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, TEST, Planted, Truth
 

@@ -17,7 +17,7 @@ from shoal.study.analysis.optima import fit_effective_lr
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.search_summary import cells
 from shoal.study.analysis.tables import read_study
-from shoal.trials.records import Budget
+from shoal.study.trials.records import Budget
 from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from shoal.errors import UsageError
 from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult, steps_to_result
-from shoal.trials.records import Curve, Evaluation, Goal, Measured
+from shoal.study.trials.records import Curve, Evaluation, Goal, Measured
 from tests.study.brute_force import steps as brute_force_steps
 
 GRID = (0, 1, 2, 4, 8, 16, 32)

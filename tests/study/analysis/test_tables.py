@@ -8,7 +8,7 @@ import pytest
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import SearchData, read_study
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
+from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 from tests.study.planted import list_crossings
 
 KEY = SearchKey(curve="sgd", global_batch=8, repeat=0)

@@ -10,7 +10,7 @@ import pytest
 from shoal.study.analysis.intervals import validation_noise
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SampleOutcomes, SearchData
-from shoal.trials.records import Curve, Evaluation, Measured
+from shoal.study.trials.records import Curve, Evaluation, Measured
 from tests.study.planted import METRIC, Planted, Truth
 
 SAMPLES = 1500

@@ -14,9 +14,9 @@ from shoal.study.analysis.compare import compare_curves
 from shoal.study.archive.imported import analyse_archive
 from shoal.study.storage.archive import import_archive
 from shoal.study.summary import load_for_comparison, summarize_archive
-from shoal.testing.synthetic_archive import SyntheticArchive
-from shoal.testing.synthetic_trials import SyntheticWorkload
-from shoal.trials.records import Goal
+from shoal.study.trials.records import Goal
+from tests.support.synthetic_archive import SyntheticArchive
+from tests.support.synthetic_trials import SyntheticWorkload
 
 # Keep the module on one worker so its fixtures are built once.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("archive_analysis")]

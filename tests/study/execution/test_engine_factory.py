@@ -7,11 +7,11 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.engines.autotuning import EngineChoice, describe_platform
-from shoal.engines.registry import EngineConfig
-from shoal.engines.task import Task
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec, Workload, cross_entropy
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.autotuning import EngineChoice, describe_platform
+from shoal.study.engines.registry import EngineConfig
+from shoal.study.engines.task import Task
 from shoal.study.execution.runner import EngineFactory
 
 X, Y = torch.rand(64, 3, generator=torch.Generator().manual_seed(0)), torch.arange(64) % 2

@@ -10,15 +10,15 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.autotuning import trials_of
-from shoal.engines.registry import EngineConfig, build_engine
-from shoal.engines.task import Task
 from shoal.errors import UsageError
+from shoal.study.engines.autotuning import trials_of
+from shoal.study.engines.registry import EngineConfig, build_engine
+from shoal.study.engines.task import Task
 from shoal.study.execution.evaluation import BLOCK_SAMPLES, KEPT_POINTS, TrialEvaluator
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.records import Goal, Measured
-from shoal.trials.space import Log, Space
-from shoal.workloads.workload import Workload, classification_error, cross_entropy
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.records import Goal, Measured
+from shoal.study.trials.space import Log, Space
+from shoal.study.workloads.workload import Workload, classification_error, cross_entropy
 
 ERROR = "val/classification_error"
 NAN = (math.nan, math.nan)

@@ -19,8 +19,7 @@ from shoal.study.execution.runner_pool import EXTENDED, RunnerPool, StudyExtende
 from shoal.study.run import begin, open_study
 from shoal.study.status import read_status
 from shoal.study.summary import summarize_study
-from shoal.testing.synthetic_curves import SyntheticMeasuring
-from shoal.trials.records import CONFIRM, SearchKey
+from shoal.study.trials.records import CONFIRM, SearchKey
 from tests.nightly import given_examples
 from tests.study.execution.test_search_integration import never, results, study, work
 from tests.study.search_scenarios import (
@@ -30,6 +29,7 @@ from tests.study.search_scenarios import (
     pick_randomly,
     scenarios,
 )
+from tests.support.synthetic_curves import SyntheticMeasuring
 
 
 def larger(spec: StudySpec, **budget: Any) -> StudySpec:

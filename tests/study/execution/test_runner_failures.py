@@ -27,7 +27,7 @@ from shoal.study import (
 from shoal.study.analysis.tables import StudyTables, read_study
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin
-from shoal.trials.records import CONFIRM, SearchKey
+from shoal.study.trials.records import CONFIRM, SearchKey
 from tests.study.runner_processes import RunnerProcesses
 
 KILLS = 20

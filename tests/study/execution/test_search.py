@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from shoal.errors import UsageError
 from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.execution.search import SearchScheduler, SearchState, rung_ends
-from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome
+from shoal.study.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome
 from tests.nightly import given_examples
 from tests.study.brute_force import steps as brute_force_steps
 from tests.study.search_scenarios import (

@@ -31,11 +31,11 @@ from shoal.study.progress import StudyProgressDisplay
 from shoal.study.run import Running, begin
 from shoal.study.status import read_status
 from shoal.study.summary import load_analysis
-from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
-from shoal.trials.records import CONFIRM, Curve, SearchKey, Trial
+from shoal.study.trials.records import CONFIRM, Curve, SearchKey, Trial
 from tests.study import rederive
 from tests.study.brute_force import steps as brute_force_steps
 from tests.study.search_scenarios import replay
+from tests.support.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 

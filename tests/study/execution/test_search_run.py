@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 
 from shoal._support.journal import read
-from shoal.engines.contract import SavedTrial
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.contract import SavedTrial
 from shoal.study.execution.claims import ClaimLost, ClaimStore
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.execution.search_run import SearchRun
 from shoal.study.storage.study_writer import StudyWriter, unpack_samples
-from shoal.trials.records import Budget, Evaluation, Goal, Measured, SearchKey, Trial
+from shoal.study.trials.records import Budget, Evaluation, Goal, Measured, SearchKey, Trial
 
 ERROR = "val/classification_error"
 KEY = SearchKey(curve="sgd", global_batch=8, repeat=0)

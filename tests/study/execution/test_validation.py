@@ -11,7 +11,7 @@ from torch.func import functional_call
 from torch.nn import functional
 
 from shoal.study.execution.evaluation import EvaluationModel
-from shoal.workloads.workload import Workload, cross_entropy
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 SAMPLES = 20
 

@@ -52,7 +52,7 @@ from shoal.study.planning.probe import (
 )
 from shoal.study.run import begin, run_study
 from shoal.study.storage.study_writer import StudyWriter, pack_samples
-from shoal.trials.records import Evaluation, Measured
+from shoal.study.trials.records import Evaluation, Measured
 
 LR = Log(min=1e-3, max=1.0)
 SPACE = Space({"lr": LR, "momentum": ReverseLog(min=0.0, max=0.99)})

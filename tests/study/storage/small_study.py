@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import Evaluation, Measured, Outcome, SearchKey, Trial
+from shoal.study.trials.records import Evaluation, Measured, Outcome, SearchKey, Trial
 
 KEY = SearchKey(curve="sgd", global_batch=8, repeat=0)
 OTHER = SearchKey(curve="nesterov", global_batch=16, repeat=1)

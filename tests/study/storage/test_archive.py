@@ -15,14 +15,14 @@ from shoal.errors import ShoalError, UsageError
 from shoal.study.archive.imported import archived_studies, read_archive
 from shoal.study.storage import import_worker
 from shoal.study.storage.archive import import_archive
-from shoal.testing.synthetic_archive import (
+from shoal.study.trials.records import Goal, Outcome, SearchKey
+from tests.study.planted import list_crossings
+from tests.support.synthetic_archive import (
     RELEASED_SEARCHES,
     RELEASED_VALUES,
     released_archive,
     small_archive,
 )
-from shoal.trials.records import Goal, Outcome, SearchKey
-from tests.study.planted import list_crossings
 
 pytestmark = [pytest.mark.slow, pytest.mark.release_check]
 

@@ -27,7 +27,7 @@ from shoal.study.storage.archive import import_archive
 from shoal.study.storage.plain_csv import export_csv, import_csv
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.summary import load_for_comparison
-from shoal.trials.records import CONFIRM, Outcome, SearchKey
+from shoal.study.trials.records import CONFIRM, Outcome, SearchKey
 from tests.study.planted import list_crossings
 from tests.study.storage.small_study import ERROR, KEY, OTHER, write_study, write_trial
 

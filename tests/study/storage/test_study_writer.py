@@ -23,7 +23,7 @@ EVALUATIONS = 500
 WRITER = """
 import sys
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import Evaluation, Measured, SearchKey, Trial
+from shoal.study.trials.records import Evaluation, Measured, SearchKey, Trial
 path, number, count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 key = SearchKey(curve="sgd", global_batch=2**number, repeat=0)
 with StudyWriter(path) as writer:

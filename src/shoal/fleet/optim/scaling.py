@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, fields, is_dataclass, replace
 from typing import Any
 
-from shoal._support.callbacks import Callbacks
 from shoal.distributed.base import Membership
 from shoal.errors import UsageError
+from shoal.fleet.callbacks import Callbacks
 from shoal.fleet.optim.reference_batch import ReferenceBatch
 from shoal.scaling.base import Rule
 from shoal.scaling.unscaled import Unscaled

@@ -6,8 +6,8 @@ import enum
 from collections.abc import Callable
 from typing import Final
 
-from shoal._support.callbacks import Callbacks
 from shoal.distributed.base import Membership, World
+from shoal.fleet.callbacks import Callbacks
 
 
 class Lifecycle(enum.Enum):

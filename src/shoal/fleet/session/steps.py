@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from shoal._support.callbacks import Callbacks
 from shoal.data.epoch_readers import NoDataReader
 from shoal.data.spans import Span
+from shoal.fleet.callbacks import Callbacks
 from shoal.fleet.recorder import RunRecorder, describe
 from shoal.fleet.recovery.worker_state import WorkerState
 from shoal.fleet.session.epochs import EpochTracker

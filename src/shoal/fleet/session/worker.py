@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 import torch
 
-from shoal._support.callbacks import Callbacks
 from shoal._support.stand_ins import end_stand_ins
 from shoal.distributed.base import Membership, World
 from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import PlannedRestart, ResumableStop, UsageError
+from shoal.fleet.callbacks import Callbacks
 from shoal.fleet.checkpoint.checkpointer import Checkpointer
 from shoal.fleet.recorder import RunRecorder, resize_on_resume
 from shoal.fleet.recovery.epoch_top import EpochTop

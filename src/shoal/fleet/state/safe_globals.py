@@ -23,10 +23,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from shoal._released import find_present_path
 from shoal._support.classes import find_global, is_routine, qualify
 from shoal._support.torch_internals import list_default_safe_globals
 from shoal.fleet.script.stack import is_project_module
+from shoal.migrate.modules import find_module
 
 # These add to torch's own list. No class here may call one of its arguments.
 _VALUE_CONSTRUCTORS = {
@@ -109,9 +109,9 @@ def find_imported(name: str) -> Any:
     if (found := find_global(name)) is not None:
         return found
     _list_constructors()  # The script need not have imported their modules.
-    # NumPy 1, Python 3.13 and earlier releases of shoal had other module names.
+    # NumPy 1 and Python 3.13 had other module names.
     present = module.replace("numpy.core", "numpy._core").removesuffix("._local")
-    found = find_global(f"{find_present_path(present) or present}:{path}")
+    found = find_global(f"{find_module(present)}:{path}")
     return list_added().get(f"{module}.{path}") if found is None else found
 
 

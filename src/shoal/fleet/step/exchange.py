@@ -15,9 +15,9 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
-from shoal._support.callbacks import Callbacks
 from shoal.distributed.base import World
 from shoal.errors import ExchangeFailed
+from shoal.fleet.callbacks import Callbacks
 from shoal.fleet.optim.scaling import RateScaling
 from shoal.fleet.step.attempt import StepAttempt
 from shoal.fleet.step.buffer_sync import BufferSync

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.simulation.network import LinkClass, NetworkTopology
+from shoal.study.network import LinkClass, NetworkTopology
 from shoal.sync.allreduce import AllReduce
 
 _PAUSE_FACTOR = 5

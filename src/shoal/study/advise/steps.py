@@ -17,8 +17,8 @@ from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.optima import effective_lr, fit_effective_lr, learning_rate
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import SearchSummary, cells
-from shoal.trials.curve_spec import SCRIPT
-from shoal.trials.records import TABLE_GOAL
+from shoal.study.trials.curve_spec import SCRIPT
+from shoal.study.trials.records import TABLE_GOAL
 
 _MAX_EXTRAPOLATION = 4
 _RISE = 1.25

@@ -31,8 +31,8 @@ from shoal.study.analysis.search_summary import (
     summary_of_curves,
 )
 from shoal.study.spec import StudySpec
-from shoal.trials.records import Curve, SearchKey, Trial
-from shoal.trials.space import Integer, Scale, Space
+from shoal.study.trials.records import Curve, SearchKey, Trial
+from shoal.study.trials.space import Integer, Scale, Space
 
 BEST = 5
 INNER = (0.1, 0.9)

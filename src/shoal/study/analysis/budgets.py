@@ -26,7 +26,7 @@ from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.optima import effective_lr, learning_rate, momentum_of
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, cells, summarise
 from shoal.study.analysis.tables import MetricColumn, SearchData
-from shoal.trials.records import Goal, Outcome, SearchKey
+from shoal.study.trials.records import Goal, Outcome, SearchKey
 
 Unit = Literal["steps", "samples"]
 TRIALS = (10, 20, 50, 100)

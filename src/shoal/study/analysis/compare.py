@@ -35,7 +35,7 @@ from shoal.study.analysis.intervals import (
 )
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, cells
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 MARGIN = 1.25
 MOST_REPEATS = 1000

@@ -36,7 +36,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import ConfidenceInterval, pooled_spread
 from shoal.study.analysis.search_summary import SearchSummary
-from shoal.trials.records import TABLE_GOAL, SearchKey
+from shoal.study.trials.records import TABLE_GOAL, SearchKey
 
 Floats = NDArray[np.float64]
 Quantity = Literal["s_min", "b_crit", "e_min"]

@@ -28,7 +28,7 @@ from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary,
 from shoal.study.analysis.steps_to_result import NEVER, FeasiblePrefix, TrialEvents, extract_events
 from shoal.study.analysis.tables import SampleOutcomes, SearchData
 from shoal.study.confirmation import median_with_misses
-from shoal.trials.records import CONFIRM, Goal, Outcome, SearchKey
+from shoal.study.trials.records import CONFIRM, Goal, Outcome, SearchKey
 
 RESAMPLES = 200
 

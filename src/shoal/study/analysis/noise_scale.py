@@ -25,15 +25,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.contract import Engine, TunedWeights
-from shoal.engines.eager import EagerEngine, load_weights
-from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.records import Trial
-from shoal.workloads.workload import Workload
+from shoal.study.engines.contract import Engine, TunedWeights
+from shoal.study.engines.eager import EagerEngine, load_weights
+from shoal.study.engines.task import Task
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.records import Trial
+from shoal.study.workloads.workload import Workload
 
 BINS = 5
 BLOCK = 4

@@ -23,7 +23,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary, cells
-from shoal.trials.curve_spec import SCRIPT
+from shoal.study.trials.curve_spec import SCRIPT
 
 BEST = 5
 

@@ -25,7 +25,7 @@ from shoal.study.analysis.regimes import ScalingRegimes, describe_regimes, find_
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.spec import StudySpec
-from shoal.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
+from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)

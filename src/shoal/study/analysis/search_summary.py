@@ -16,7 +16,7 @@ from shoal.study.analysis.steps_to_result import (
     steps_to_result,
 )
 from shoal.study.analysis.tables import SearchData
-from shoal.trials.records import CONFIRM, Budget, Curve, Goal, SearchKey, Trial
+from shoal.study.trials.records import CONFIRM, Budget, Curve, Goal, SearchKey, Trial
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -34,7 +34,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from shoal.errors import UsageError
-from shoal.trials.records import Curve, Goal, Measured
+from shoal.study.trials.records import Curve, Goal, Measured
 
 NEVER = math.inf
 FEW_STEPS = 20

@@ -21,7 +21,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.storage.store import Connection, sql_string, with_rows
 from shoal.study.storage.study_writer import unpack_samples
-from shoal.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
+from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 
 _ABSENT, _EXACT, _AT_LEAST = -1, 0, 1
 

@@ -18,7 +18,7 @@ from shoal._support.names import format_csv, safe_filename
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.storage import archive
-from shoal.trials.records import CONFIRM, Curve
+from shoal.study.trials.records import CONFIRM, Curve
 
 
 def export(study: StudyTables, directory: Path) -> int:

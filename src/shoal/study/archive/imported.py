@@ -31,8 +31,8 @@ from shoal.study.analysis.tables import (
 )
 from shoal.study.storage import archive
 from shoal.study.storage.store import Connection, sql_identifier, sql_string
-from shoal.trials.records import CONFIRM, TABLE_GOAL, Budget, Goal, Outcome, SearchKey, Trial
-from shoal.trials.space import SCALES
+from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Budget, Goal, Outcome, SearchKey, Trial
+from shoal.study.trials.space import SCALES
 
 
 def archived_studies(directory: Path) -> list[str]:

@@ -29,14 +29,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from shoal._support.torch_internals import own_buffers, own_parameters
-from shoal.engines.contract import Engine, TunedWeights
-from shoal.engines.eager import get_weights, load_weights
-from shoal.engines.task import DIVERGED_FACTOR, has_diverged
 from shoal.errors import UsageError
+from shoal.study.engines.contract import Engine, TunedWeights
+from shoal.study.engines.eager import get_weights, load_weights
+from shoal.study.engines.task import DIVERGED_FACTOR, has_diverged
 from shoal.study.spec import StudySpec
-from shoal.trials.records import CONFIRM, Evaluation, Goal, Measured, SearchKey, hardest
-from shoal.workloads.metrics import MetricAccumulator
-from shoal.workloads.workload import (
+from shoal.study.trials.records import CONFIRM, Evaluation, Goal, Measured, SearchKey, hardest
+from shoal.study.workloads.metrics import MetricAccumulator
+from shoal.study.workloads.workload import (
     EVALUATION_BATCH,
     PerSample,
     Split,

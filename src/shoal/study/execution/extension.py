@@ -15,7 +15,7 @@ from typing import Any
 from shoal.study.analysis.tables import StudyTables, read_study
 from shoal.study.directory import StudyDirectory
 from shoal.study.spec import StudySpec
-from shoal.trials.records import CONFIRM, Curve, SearchKey, Trial
+from shoal.study.trials.records import CONFIRM, Curve, SearchKey, Trial
 
 FIRST_TRIALS = "first_trials"
 """Key in ``study.json``: N for older search results that do not record their own."""

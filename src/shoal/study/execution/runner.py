@@ -23,10 +23,6 @@ import torch
 
 from shoal._support.masking import hide_in_output, hide_secrets
 from shoal._support.processes import die_with_parent
-from shoal.engines.autotuning import EngineChoice, autotune, describe_platform, revalidate
-from shoal.engines.contract import Engine
-from shoal.engines.registry import build_engine
-from shoal.engines.task import Task
 from shoal.errors import ShoalError
 from shoal.study.analysis.boundaries import find_invalid_goals
 from shoal.study.confirmation import (
@@ -37,6 +33,10 @@ from shoal.study.confirmation import (
 )
 from shoal.study.design import assumed_steps, draw_confirmations, draw_trials
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.autotuning import EngineChoice, autotune, describe_platform, revalidate
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.registry import build_engine
+from shoal.study.engines.task import Task
 from shoal.study.execution.claims import ClaimLost, ClaimStore, SearchClaim
 from shoal.study.execution.device import CPU, exact_arithmetic, flushed_denormals
 from shoal.study.execution.evaluation import StreamingEvaluator, TrialEvaluator, create_evaluator
@@ -47,7 +47,7 @@ from shoal.study.execution.search_run import SearchBackend, SearchRun, TrialSche
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study, spec_from_canonical
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import CONFIRM, SearchKey, Trial, easiest_first
+from shoal.study.trials.records import CONFIRM, SearchKey, Trial, easiest_first
 
 
 @dataclass(frozen=True)

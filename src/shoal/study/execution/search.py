@@ -39,7 +39,7 @@ from shoal.study.analysis.steps_to_result import (
     previous_grid_point,
     steps_to_result,
 )
-from shoal.trials.records import (
+from shoal.study.trials.records import (
     Budget,
     Curve,
     Evaluation,

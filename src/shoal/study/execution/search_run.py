@@ -23,15 +23,15 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from shoal._support.fs import atomic_path
-from shoal.engines.contract import Engine, SavedTrial
 from shoal.study.confirmation import ConfirmationScheduler
 from shoal.study.directory import StudyDirectory, list_numbered
+from shoal.study.engines.contract import Engine, SavedTrial
 from shoal.study.execution.claims import SearchClaim
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.extension import PreviousSearch
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.storage.study_writer import StudyWriter
-from shoal.trials.records import (
+from shoal.study.trials.records import (
     CONFIRM,
     Curve,
     Evaluation,

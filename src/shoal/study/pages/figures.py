@@ -42,7 +42,7 @@ from shoal.study.analysis.optima import fit_effective_lr
 from shoal.study.analysis.regimes import format_rounded
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import cells
-from shoal.trials.records import Outcome
+from shoal.study.trials.records import Outcome
 
 BATCH = Axis("batch (samples)", log=2)
 _STEPS = Axis("steps to the goal, S", log=2)

@@ -15,7 +15,6 @@ from pathlib import Path
 import numpy as np
 
 from shoal._support.format import format_bytes, format_duration
-from shoal.engines.eager import estimate_state_bytes
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import validation_noise
 from shoal.study.analysis.results import settings_of
@@ -24,6 +23,7 @@ from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.analysis.tables import read_study
 from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS
 from shoal.study.design import ASSUMED_B_CRIT, assumed_end, assumed_steps
+from shoal.study.engines.eager import estimate_state_bytes
 from shoal.study.execution.evaluation import kept_points
 from shoal.study.planning.probe import (
     InitialError,
@@ -36,10 +36,10 @@ from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 from shoal.study.status import read_status
 from shoal.study.storage.study_writer import packed_bytes
-from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.records import CONFIRM
-from shoal.trials.space import Discrete, Integer, Log
-from shoal.workloads.workload import Workload
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.records import CONFIRM
+from shoal.study.trials.space import Discrete, Integer, Log
+from shoal.study.workloads.workload import Workload
 
 _format_estimate = partial(format_duration, coarse=True)
 

@@ -13,18 +13,18 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from shoal.engines.autotuning import autotune
-from shoal.engines.eager import EagerEngine
-from shoal.engines.registry import build_engine
-from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.design import draw_trials
+from shoal.study.engines.autotuning import autotune
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.registry import build_engine
+from shoal.study.engines.task import Task
 from shoal.study.execution.device import flushed_denormals
 from shoal.study.execution.evaluation import create_evaluator
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.spec import StudySpec
-from shoal.trials.records import SearchKey
-from shoal.workloads.workload import Workload
+from shoal.study.trials.records import SearchKey
+from shoal.study.workloads.workload import Workload
 
 PROBE_SECONDS = 0.05
 _BLOCK = 1000

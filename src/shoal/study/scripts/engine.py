@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.engines.contract import SavedTrial
+from shoal.study.engines.contract import SavedTrial
 from shoal.study.scripts.process import TrialProcess, TrialRequest, TrialServer
 from shoal.study.studied_script import StudiedScript
-from shoal.trials.records import Evaluation, Goal, Measured, SearchKey, Trial
+from shoal.study.trials.records import Evaluation, Goal, Measured, SearchKey, Trial
 
 STEP_LOSS = "train/step_loss"
 # The largest ratio between the steps of two evaluations, far from the goal and in the last part of

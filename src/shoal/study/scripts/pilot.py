@@ -32,9 +32,9 @@ from shoal.study.scripts.whole_runs import JOURNAL_SIGNATURE, WholeRuns
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 from shoal.study.studied_script import ScriptCommand, StudiedScript, fingerprint_files
-from shoal.trials.curve_spec import SCRIPT, CurveSpec
-from shoal.trials.records import Budget, Goal
-from shoal.trials.space import Log, Space
+from shoal.study.trials.curve_spec import SCRIPT, CurveSpec
+from shoal.study.trials.records import Budget, Goal
+from shoal.study.trials.space import Log, Space
 
 GRID = Grid(ratio=1.1)
 TRIALS = 4

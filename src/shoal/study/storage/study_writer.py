@@ -25,7 +25,7 @@ import numpy as np
 
 from shoal._support.journal import Journal
 from shoal.errors import UsageError
-from shoal.trials.records import Evaluation, SearchKey, Trial
+from shoal.study.trials.records import Evaluation, SearchKey, Trial
 
 _HALF = np.dtype("<f2")
 _LARGEST_HALF = 65504.0

@@ -23,7 +23,7 @@ from shoal.study.storage.csv_rows import detect_format, fold_name, list_empty_ce
 from shoal.study.storage.plain_csv import import_csv
 from shoal.study.storage.run_logs import EVENTS, Row, RunLog, is_database, read_runs, read_table
 from shoal.study.storage.store import COLUMNS
-from shoal.trials.records import TABLE_GOAL
+from shoal.study.trials.records import TABLE_GOAL
 
 STEP_DOUBT = (
     "the steps may count log calls or epochs rather than optimizer steps. If so, import again with "

@@ -20,9 +20,9 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.fleet.sync.groups import representative
 from shoal.fleet.sync.groups.link import InterGroupLink
-from shoal.testing import processes
-from shoal.testing.links import Board, BoardLink
 from tests.state_hash import state_hash
+from tests.support import processes
+from tests.support.links import Board, BoardLink
 
 SLOTS = 8
 

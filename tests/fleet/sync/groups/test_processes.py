@@ -12,11 +12,11 @@ import pytest
 import torch
 
 import shoal
-from shoal.testing import sync_processes
-from shoal.testing.links import Board
-from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.fleet.sync.groups import group_fleet
 from tests.launcher.supervised import until
+from tests.support import sync_processes
+from tests.support.links import Board
+from tests.support.processes import Child, ChildFailed, WorkerProcesses
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

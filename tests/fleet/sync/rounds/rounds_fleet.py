@@ -26,10 +26,10 @@ from shoal.errors import DivergedError, UsageError
 from shoal.fleet.strategies import deferred_leave
 from shoal.fleet.sync.rounds.transport import HttpTransport
 from shoal.sync import SyncRule
-from shoal.testing import processes
-from shoal.testing.links import BoardLink
 from tests.fleet.real_fleet import FailsOnce
 from tests.state_hash import state_hash
+from tests.support import processes
+from tests.support.links import BoardLink
 
 HOLD_SECONDS = 30.0
 """How long a fleet waits for a worker to join or leave."""

@@ -23,9 +23,9 @@ from shoal.distributed.elastic.world import ElasticWorld
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 from shoal.sync import SyncRule
-from shoal.testing.processes import Child, WorkerProcesses
 from tests.fleet.sync.rounds import rounds_fleet
 from tests.launcher.supervised import until
+from tests.support.processes import Child, WorkerProcesses
 
 TOKEN = "a token"
 

@@ -9,8 +9,8 @@ import torch
 
 import shoal
 from shoal.sync import Leader
-from shoal.testing.threads import run_workers
 from tests.faults.test_thread_faults import SyncPointThreadWorld
+from tests.support.threads import run_workers
 
 ROOT = Path(shoal.__file__).parent
 FILES = {

@@ -18,7 +18,7 @@ from shoal.errors import UsageError
 from shoal.fleet.step.batch_policy import batch_policy
 from shoal.fleet.step.plan import Batching
 from shoal.fleet.sync.rounds.leases import ShardAssignment
-from shoal.simulation.leases import ShardedSampler
+from shoal.papers.simulation.leases import ShardedSampler
 
 SEED = 7
 

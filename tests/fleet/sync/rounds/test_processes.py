@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.simulation.leases import ShardedSampler
+from shoal.papers.simulation.leases import ShardedSampler
 from shoal.sync import EASGD, Downpour, Independent, Leader, LocalSGD, PowerSGD
-from shoal.testing import sync_processes
-from shoal.testing.links import Board
-from shoal.testing.processes import Child, WorkerProcesses, reserve_port
 from tests.fleet.sync.rounds import rounds_fleet
 from tests.fleet.sync.rounds.rounds_fleet import Job, data, make
+from tests.support import sync_processes
+from tests.support.links import Board
+from tests.support.processes import Child, WorkerProcesses, reserve_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

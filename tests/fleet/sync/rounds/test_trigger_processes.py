@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from shoal.sync import Independent, Leader
-from shoal.testing.processes import ChildFailed
 from tests.fleet.sync.rounds.supervised_fleet import SupervisedFleet, Task
+from tests.support.processes import ChildFailed
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

@@ -1,0 +1,1 @@
+"""The parts of ``shoal advise`` that run a recipe or the simulator."""

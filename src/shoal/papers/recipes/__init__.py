@@ -1,0 +1,1 @@
+"""Training recipes: a workload and its training settings, as data."""

@@ -1,0 +1,1 @@
+"""A model with its data, loss and metrics, as studies, recipes and simulations train it."""

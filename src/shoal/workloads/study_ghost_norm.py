@@ -1,0 +1,3 @@
+"""See :mod:`shoal.workloads`."""
+
+from shoal.study.workloads.ghost_norm import GhostBatchNorm as GhostBatchNorm
