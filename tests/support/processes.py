@@ -334,6 +334,3 @@ class WorkerProcesses:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-Herd = WorkerProcesses  # the released name

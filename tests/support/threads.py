@@ -31,7 +31,7 @@ import torch
 from torch import Tensor
 
 from shoal.data.randomness import GlobalRandomState
-from shoal.distributed.base import Membership, UnsupervisedWorld, alias_released_methods
+from shoal.distributed.base import Membership, UnsupervisedWorld
 from shoal.distributed.rank_store import RankRecord, RankStore, Stamp
 from shoal.errors import ExchangeFailed
 from tests.support.thread_coordinator import Mismatch, Over, ThreadCoordinator, ThreadScript
@@ -99,21 +99,20 @@ def run_workers[ResultT](
     return results
 
 
-@alias_released_methods
 class ThreadWorld(UnsupervisedWorld):
     """The ``World`` of one thread. ``events`` collects the events that it reports."""
 
-    def __init__(self, meeting: ThreadCoordinator, number: int) -> None:
+    def __init__(self, coordinator: ThreadCoordinator, number: int) -> None:
         super().__init__()
         self.number = number
-        self._coordinator = meeting  # the argument keeps its released name
+        self._coordinator = coordinator
         self._membership: Membership | None = None
         self._open = False
         self._place = 0
         self._failed = False
         self._closed = False
         self.events: list[dict[str, object]] = []
-        self.rank_store = _ThreadRankStore(meeting, number)
+        self.rank_store = _ThreadRankStore(coordinator, number)
 
     @property
     def exchange(self) -> int:

@@ -40,4 +40,5 @@ class CopyBest(SyncRule[Counters]):
             events=(event,),
             pulls=(Pull(toward="workers", fraction=1.0, rows=rows, sources=sources),),
             is_round=True,
+            leader=exchange.members[best],
         )

@@ -1,11 +1,11 @@
-"""Let a world that was written for an earlier release serve as a present :class:`World`."""
+"""Give a custom :class:`World` the defaults of the members that it leaves out."""
 
 from __future__ import annotations
 
 import inspect
 from typing import Any, cast
 
-from shoal.distributed.base import CURRENT_NAMES, World, WorldDefaults
+from shoal.distributed.base import World, WorldDefaults
 
 _MISSING = object()
 _DEFAULTS = WorldDefaults()
@@ -16,7 +16,6 @@ _PROTOCOL_METHODS = ("connect_rows", "exchange_rows")
 
 def complete_world(world: object) -> World:
     """Return ``world``, or if it lacks an optional member, a view of it that has the default."""
-    _adopt_released_methods(world)
     # A property is not evaluated, since it may fail until the world has connected.
     if all(
         inspect.getattr_static(world, name, _MISSING) is not _MISSING for name in _OPTIONAL_MEMBERS
@@ -45,17 +44,3 @@ class _WorldWithDefaults:
             return getattr(self.given_world, name)
         own = getattr(self.given_world, name, None)
         return getattr(_DEFAULTS, name) if own is None else own
-
-
-def _adopt_released_methods(world: object) -> None:
-    """Make shoal call the methods that a custom world defines or overrides under a released name."""
-    for released, current in CURRENT_NAMES.items():
-        for owner in (world, *type(world).__mro__):
-            defined = getattr(owner, "__dict__", {})
-            if current in defined:
-                break
-            if released in defined:
-                setattr(owner, current, defined[released])
-                break
-        if hasattr(world, released) and not hasattr(world, current):  # a proxy with __getattr__
-            setattr(world, current, getattr(world, released))

@@ -11,12 +11,10 @@ from shoal.distributed.base import (
     SyncPoint,
     UnsupervisedWorld,
     Work,
-    alias_released_methods,
 )
 from shoal.errors import ShoalError
 
 
-@alias_released_methods
 class SingleWorld(UnsupervisedWorld):
     """The ``SyncPointWorld`` that :func:`shoal.init` uses without a launcher."""
 

@@ -31,7 +31,6 @@ from shoal.distributed.base import (
     SyncPoint,
     UnsupervisedWorld,
     Work,
-    alias_released_methods,
     receive_on_host,
 )
 from shoal.distributed.control.failover import handle_signal
@@ -51,7 +50,6 @@ _CHUNK_BYTES = 16 * 2**20
 _VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
-@alias_released_methods
 class StaticWorld(UnsupervisedWorld):
     """A ``SyncPointWorld`` of all ranks of a process group.
 

@@ -21,7 +21,6 @@ from shoal.distributed.base import (
     Membership,
     StateHolder,
     UnsupervisedWorld,
-    alias_released_methods,
 )
 from shoal.distributed.control import event_script
 from shoal.errors import ExchangeFailed, ResumableStop, UsageError
@@ -73,7 +72,6 @@ class VirtualStateHolder(StateHolder, Protocol):
         ...
 
 
-@alias_released_methods
 class VirtualWorld(UnsupervisedWorld):
     """A ``World`` of virtual workers with scripted membership changes.
 

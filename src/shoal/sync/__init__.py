@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from shoal.sync.slowmo import SlowMo as SlowMo
     from shoal.sync.sparse_loco import SparseLoCo as SparseLoCo
     from shoal.sync.stacked import Stacked as Stacked
-    from shoal.sync.states import remap_rows as remap_rows, reseat as reseat
+    from shoal.sync.states import remap_rows as remap_rows
 
 _EXPORTS = {
     "shoal.sync.allreduce": ["AllReduce"],
@@ -65,6 +65,6 @@ _EXPORTS = {
     "shoal.sync.slowmo": ["SlowMo"],
     "shoal.sync.sparse_loco": ["SparseLoCo"],
     "shoal.sync.stacked": ["Stacked"],
-    "shoal.sync.states": ["remap_rows", "reseat"],
+    "shoal.sync.states": ["remap_rows"],
 }
 __getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]

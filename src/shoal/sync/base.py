@@ -181,10 +181,9 @@ class Outcome[StateT: Counters]:
         events: Log entries, in order.
         pulls: Movements of the weights, in order.
         is_round: Whether the step ended in a round that could move weights.
-        leader: The entry of ``Exchange.members`` that led all workers in the round, if one did. It
-            defaults to the ``"leader"`` of the last ``"round"`` event.
-        is_leader_refused: Whether a local row rejected that leader. It defaults to whether a
-            ``"refused"`` event names it.
+        leader: The entry of ``Exchange.members`` that led all workers in the round, if one did.
+            Checkpoints and joiners then get its weights.
+        is_leader_refused: Whether a local row rejected that leader.
     """
 
     x: Tensor
@@ -194,16 +193,6 @@ class Outcome[StateT: Counters]:
     is_round: bool = False
     leader: int | None = None
     is_leader_refused: bool = False
-
-    def __post_init__(self) -> None:
-        # Rules written for 0.2.0 and earlier name their leader only in events.
-        if self.leader is not None:
-            return
-        named = [(event.kind, event.values.get("leader")) for event in self.events]
-        leaders = [leader for kind, leader in named if kind == "round" and leader is not None]
-        if leaders:
-            object.__setattr__(self, "leader", int(str(leaders[-1])))
-            object.__setattr__(self, "is_leader_refused", ("refused", leaders[-1]) in named)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -300,13 +289,7 @@ class SyncRule[StateT: Counters](ABC):
         names = ("score", "verify", "groups", "warmup_steps", "fragments", "delay")
         found = {name: getattr(self, name) for name in names if hasattr(self, name)}
         pulls = ("pull", "global_pull") if found.get("groups", 1) != 1 else ("pull",)
-        # Rules written before capabilities existed opted in by reusing a built-in name.
-        keeps_replicas_apart = self.name in ("leader", "independent")
         return RuleCapabilities(
-            default_output="leader" if keeps_replicas_apart else "mean",
-            follows_leader=self.name == "leader",
-            recovers_nonfinite=keeps_replicas_apart,
-            supports_async=keeps_replicas_apart,
             pulls={name: getattr(self, name) for name in pulls if hasattr(self, name)},
             **found,
         )

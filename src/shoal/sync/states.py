@@ -114,7 +114,3 @@ def from_values[DataclassT: DataclassInstance](
             if name in expected
         }
     )
-
-
-# Released names.
-reseat, BESIDE_WEIGHTS = remap_rows, ON_WEIGHTS_DEVICE

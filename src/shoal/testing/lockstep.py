@@ -10,15 +10,13 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from shoal.distributed.elastic import threads
 from shoal.sync.stacked import Stacked
-
-T = TypeVar("T")  # A released name.
 
 PATIENCE_SECONDS = 20.0
 """Timeout that catches workers calling different collectives."""

@@ -16,11 +16,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import isfinite
 from random import Random
-from typing import TypeVar
 
 from shoal.scaling.base import At, GradientNoise, Rule
-
-StateT = TypeVar("StateT")  # A released name.
 
 KINDS = frozenset({"sgd", "heavy_ball", "nesterov", "adam", "adamw", "any"})
 EPOCH_SAMPLES = 1000

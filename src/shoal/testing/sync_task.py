@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from dataclasses import dataclass, field
 from math import nan
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import Size, Tensor
@@ -13,8 +13,6 @@ from torch import Size, Tensor
 from shoal.sync.base import Event, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import Counters
-
-StateT = TypeVar("StateT", bound=Counters)  # A released name.
 
 LAYOUT = (Size([6, 5]), Size([7]), Size([12, 4]))
 """Shapes of the parameters of the test problem."""

@@ -194,7 +194,7 @@ def test_pushes_of_live_workers_survive_failover(fleet: Any) -> None:
     assert second.weight == 2.0, "nothing has changed"
     (event,) = run_sync_point([second, third])
     assert event.kind == "server_lost"
-    assert event.values == {"worker": 2, "version": 3, "visits": 3, "missing": 0}
+    assert event.values == {"worker": 2, "version": 3, "missing": 0}
     assert second.sync_with_server() == []
     third.sync_with_server(10.0)
     assert third.weight == second.seen == 22.0
@@ -224,7 +224,7 @@ def test_push_missing_from_all_copies_is_resent(fleet: Any) -> None:
     third.train(0.0)
     first.transport.close()
     (event,) = run_sync_point([second, third])
-    assert event.values == {"worker": 1, "version": 2, "visits": 2, "missing": 0}
+    assert event.values == {"worker": 1, "version": 2, "missing": 0}
     assert second.seen == 4.0
     second.train(0.0)
     second.sync_with_server()  # of 12: another 4
@@ -257,7 +257,7 @@ def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
     second.sync_with_server(8.0)
     first.transport.close()
     (event,) = run_sync_point([second])
-    assert event.values == {"worker": 1, "version": 1, "visits": 1, "missing": 1}
+    assert event.values == {"worker": 1, "version": 1, "missing": 1}
 
 
 def test_handover_skips_an_unreachable_backup(fleet: Any) -> None:

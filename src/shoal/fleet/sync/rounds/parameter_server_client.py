@@ -186,7 +186,6 @@ class ParameterServerFailover:
         version = self.server_state.version
         missing = max(0, loss.lost_version - version)
         values = {"worker": loss.replaced_by, "version": version, "missing": missing}
-        values["visits"] = version  # the key of 0.2.0 and earlier
         return (Event(kind="server_lost", step=step, values=values),)
 
     def hand_over(self) -> bool:
