@@ -19,6 +19,7 @@ from shoal._support.trees import list_children, map_children, walk
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.dcp_files import StoredTensor
 from shoal.fleet.state.codec import is_marked, remove_mark
+from shoal.migrate.states import migrate_state
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class Layout:
 
 
 def read_state(states: Sequence[dict[str, Any]], layout: Layout) -> dict[str, Any]:
-    """Read the result of :func:`~.dcp_files.open_checkpoint`. DTensors are returned packed.
+    """Read the result of :func:`~.dcp_files.open_checkpoint`, in today's format. DTensors are returned packed.
 
     Raises:
         UsageError: The optimizer's state cannot be split for another number of shards.
@@ -59,7 +60,7 @@ def read_state(states: Sequence[dict[str, Any]], layout: Layout) -> dict[str, An
     def read(value: Any, own: Any) -> Any:
         return _read_tensor(value, own, layout) if isinstance(value, StoredTensor) else value
 
-    return _map_beside(read, state, layout.live)
+    return migrate_state(_map_beside(read, state, layout.live))
 
 
 def split_like(state: Any, live: Any, layout: Layout) -> Any:

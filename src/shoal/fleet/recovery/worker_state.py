@@ -30,7 +30,7 @@ from shoal.fleet.state.attributes import ChangedAttributes, rename_attributes
 from shoal.fleet.state.model import ModelState, check_unchanged, rename_model_entries
 from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
 from shoal.fleet.state.plain_values import InPlaceState
-from shoal.fleet.state.progress import FORMAT, EvaluationState, TrainingProgress
+from shoal.fleet.state.progress import EvaluationState, TrainingProgress
 from shoal.fleet.state.released_values import upgrade
 from shoal.fleet.state.scheduler_state import SchedulerState, accept_released
 from shoal.fleet.state.staging import Staging, unstage
@@ -43,6 +43,7 @@ from shoal.fleet.state.wrapper_names import WrapperNames
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.rank_buffers import RankBuffers
+from shoal.migrate.states import FORMAT
 from shoal.scaling.unscaled import Unscaled
 
 logger = logging.getLogger(__name__)
