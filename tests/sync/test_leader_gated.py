@@ -10,6 +10,7 @@ import torch
 from benchmarks.sync import faulty_worker
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.sync.rounds.events import ExclusionWatch
+from shoal.migrate.rounds import migrate_rounds
 from shoal.papers.simulation import checkpoint
 from shoal.papers.simulation.config import ClusterEvent, SimulationConfig
 from shoal.papers.simulation.faults import WorkerFault
@@ -170,7 +171,8 @@ def test_the_default_opens_a_state_with_the_earlier_default_margin(stored, opens
     )
     old.run_sync_point(lambda worker, exchange: None)
     state, rounds = old.workers[0].rounds.state_dict(), new.workers[0].rounds
-    del state["state"]["peak"]
+    del state["state"]["peak"], state["choice"]["defaults"]
+    migrate_rounds({"extra": {"shoal.sync": {"rounds": state, "ledger": None}}, "progress": {}})
     with nullcontext() if opens else pytest.raises(UsageError, match="margin"):
         rounds.load_state_dict(state)
         rounds.observe(lr=0.1, loss=1.0, samples=1)

@@ -143,7 +143,7 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
     center_place = "state"
 
     def settings(self) -> dict[str, object]:
-        """Return the hyperparameters that are set. Stored runs without compression have no ``density``."""
+        """Return the hyperparameters that are set."""
         return {name: value for name, value in super().settings().items() if value is not None}
 
     @property

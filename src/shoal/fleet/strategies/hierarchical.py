@@ -153,15 +153,9 @@ class HierarchicalStrategy(AllReduceStrategy):
                 f"group trains its own part of the data. Pass --groups {groups}, or use a new run directory."
             )
         self.rounds.load_state_dict(state_dict["rounds"])
-        # States of earlier releases lack these keys.
-        newer = {"training": groups, "waits": False, "compared": False, "signaled": False}
-        self._shared.load_state_dict(newer | state_dict)
+        self._shared.load_state_dict(state_dict)
         self._is_run_over = bool(state_dict["ended"])
-        if "accounts" in state_dict:
-            self.samples.load_state_dict(state_dict["accounts"])
-        else:
-            cursors = {**state_dict["cursors"], state_dict["group"]: self.progress.cursor}
-            self.samples.migrate_cursors(cursors, self._shared.epoch_size)
+        self.samples.load_state_dict(state_dict["accounts"])
 
     def _reset_entry(self) -> None:
         self._shared.entered = False

@@ -155,7 +155,7 @@ class PeriodicStrategy(SyncStrategy):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        parts = state_dict.get("parts")
+        parts = state_dict["parts"]
         if (parts is None) != (self._shards is None):
             there = "shared" if parts is None else "fixed"
             raise UsageError(
@@ -169,9 +169,9 @@ class PeriodicStrategy(SyncStrategy):
         self._continues_update = False
         if state_dict["served"] is not None:
             self.outputs.load_state_dict(state_dict["served"])
-        self.outputs.load_final_state(state_dict.get("final"))
+        self.outputs.load_final_state(state_dict["final"])
         self._shards = parts and ShardAssignment(parts["count"], dict(parts["held"]))
-        self._round_workers = int(state_dict.get("round_workers", 0))
+        self._round_workers = int(state_dict["round_workers"])
 
     # Steps
 

@@ -23,7 +23,7 @@ class ShortSteps:
         model_bytes = sum(p.numel() * p.itemsize for p in session.executor.reducer.parameters)
         is_replicated = session.rounds is None and session.executor.sharded is None
         self._is_idling_costly = is_replicated and model_bytes >= LARGE_MODEL_BYTES
-        self._avoids_idling = False  # as in the checkpoints of 0.5 and earlier
+        self._avoids_idling = False  # A run whose model was small at its start stores no rule.
         if self._is_idling_costly:
             session.worker_state.register("shoal.short_steps", self, is_compared=False)
 

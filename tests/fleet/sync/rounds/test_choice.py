@@ -123,9 +123,9 @@ def test_workers_with_different_plans_take_the_first_choice():
     assert rules == [DiLoCo(sync_every=5, outer_lr=1.0, outer_momentum=0.5)] * 3
 
 
-def test_a_state_without_a_choice_has_the_papers_values():
+def test_a_state_with_an_empty_choice_has_the_papers_values():
     choice = RuleChoice(DiLoCo(sync_every=8))
-    choice.load_state_dict(None)
+    choice.load_state_dict({"settings": {}, "is_made": True, "defaults": {}})
     choice.plan(updates=1000, workers=3, is_final=True)
     assert choice.rule == DiLoCo(sync_every=8, outer_lr=0.7, outer_momentum=0.9)
 

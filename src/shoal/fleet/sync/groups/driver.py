@@ -51,7 +51,6 @@ class GroupSyncDriver(SyncDriver):
         )
         staged.choice = copy.copy(self.choice)
         staged.totals = copy.copy(self.totals)
-        staged.ends_on_mean = self.ends_on_mean
         staged.score.probe = self.score.probe
         # The copy counts traffic separately. Members adopt its counts with the result.
         staged._count_from(self._counted())
@@ -108,11 +107,9 @@ class GroupSyncDriver(SyncDriver):
         super().load_state_dict(values)
         if values["state"] is not None:
             self._state = self.rule.load_state_dict(values["state"])
-        self.prepared = Coverage.decode(values.get("prepared", ""))
+        self.prepared = Coverage.decode(values["prepared"])
         self.score.losses.extend(float(loss) for loss in values["losses"])
-        # Older checkpoints have no traffic counts.
-        if "traffic" in values:
-            self._count_from(values["traffic"])
+        self._count_from(values["traffic"])
         self._move_to_device()
 
     def _counted(self) -> dict[str, Any]:

@@ -306,17 +306,6 @@ class GroupSamples(StoredFields):
         self._data.load_state_dict(values)
         self._parts = values["parts"] and EpochParts(**values["parts"])
 
-    def migrate_cursors(self, cursors: Mapping[int, int], samples: int | None) -> None:
-        """Convert the state of 0.2.0 or earlier, which has a cursor into each group's part."""
-        from shoal.compat.samples import cover_cursors
-
-        self.enter_epoch()
-        covered = EMPTY if samples is None else cover_cursors(cursors, self.groups, samples)
-        self.rounds.coverage = covered
-        self.rounds.server_state.coverage = covered
-        self.surviving = covered
-        self.planned = covered | Coverage.of([(0, self.progress.epoch * (samples or 0))])
-
 
 def _share(parts: Sequence[Coverage], index: int, takers: int, unit: int) -> Coverage:
     """Return share ``index`` of the abandoned parts."""

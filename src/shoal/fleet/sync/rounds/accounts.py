@@ -39,17 +39,7 @@ class SampleAccounts:
         return {"ledger": self.ledger and self.ledger.state_dict()}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """Load a state, after the driver and the progress have loaded theirs."""
-        if "ledger" in values:
-            self.ledger = values["ledger"] and SampleLedger.from_state(values["ledger"])
-        else:
-            from shoal.compat.samples import migrate_leases
-
-            progress = self._progress
-            rounds = self._rounds
-            self.ledger = migrate_leases(values, samples=progress.samples, epoch=progress.epoch)
-            rounds.coverage = self.ledger.accounted if self.ledger else EMPTY
-            rounds.server_state.coverage = rounds.coverage
+        self.ledger = values["ledger"] and SampleLedger.from_state(values["ledger"])
         self._logged_discards = self.ledger.discarded - self.ledger.late.size if self.ledger else 0
 
     def reconcile(

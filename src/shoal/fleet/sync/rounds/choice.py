@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from shoal.distributed.control.overrides import format_sync, parse_sync
@@ -36,6 +37,7 @@ class RuleChoice:
         if self._open_rule is not None:
             self.settings = self._open_rule.choose(updates=None, workers=1)
         self.is_made = self._open_rule is None
+        self._defaults: dict[str, Any] = {}  # a stored run's values for arguments that are None
 
     @property
     def has_keys(self) -> bool:
@@ -54,7 +56,11 @@ class RuleChoice:
         self.is_made = is_final
         if settings != self.settings:
             self.settings = dict(settings)
-            self.rule = self._open_rule.with_choice(settings)
+            self.rule = self._with_defaults(self._open_rule.with_choice(settings))
+
+    def _with_defaults(self, rule: SyncRule[Any]) -> SyncRule[Any]:
+        unset = {key: value for key, value in self._defaults.items() if getattr(rule, key) is None}
+        return replace(rule, **unset) if unset else rule  # pyright: ignore[reportArgumentType]
 
     def has_chosen(self, key: str) -> bool:
         """Return whether the rule has this key from the run's choice, and not from the user."""
@@ -111,12 +117,16 @@ class RuleChoice:
             self.take(json.loads(first))
 
     def state_dict(self) -> dict[str, Any]:
-        return {"settings": dict(self.settings), "is_made": self.is_made}
+        return {
+            "settings": dict(self.settings),
+            "is_made": self.is_made,
+            "defaults": dict(self._defaults),
+        }
 
-    def load_state_dict(self, values: Mapping[str, Any] | None) -> None:
-        """Load the run's choice. A run that has stored none has trained with the papers' values."""
-        values = values or {"settings": {}, "is_made": True}
+    def load_state_dict(self, values: Mapping[str, Any]) -> None:
+        self._defaults = dict(values["defaults"])
         self.take(values["settings"], is_final=values["is_made"])
+        self.rule = self._with_defaults(self.rule)
 
 
 def _format_arguments(settings: dict[str, Any]) -> str:

@@ -35,7 +35,6 @@ from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.last_round import without_outer_step
 from shoal.sync.leader import Leader
-from shoal.sync.leader_gated import EARLIER_MARGIN, LeaderGated
 from shoal.sync.policies import AuxiliaryState, Tensors, apply_policies, merge_statistics
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked
@@ -65,8 +64,6 @@ class SyncDriver:
     ) -> None:
         self.choice = RuleChoice(rule)
         self.totals = RoundTotals()
-        self.ends_on_mean = True
-        """Whether the last round only averages. A run that 0.7 or earlier began keeps its outer step."""
         self.flat = flat
         self.transport = transport
         self.coverage = EMPTY
@@ -336,7 +333,6 @@ class SyncDriver:
         exchange.early = self.early
         reports = exchange.known.values()
         is_last = any(one.ends_run for one in reports) or all(one.has_ended for one in reports)
-        is_last &= self.ends_on_mean
         rule = without_outer_step(self.rule) if is_last else self.rule
         with self.totals.counting_bytes(self.traffic):
             outcome, aux_state = self._attempt(rule, exchange, signals)
@@ -480,8 +476,7 @@ class SyncDriver:
             state = self.rule.state_dict(remap_rows(self._state, [0], joined=[0]))
         return {
             **self._describe(),
-            **({"choice": self.choice.state_dict()} if self.choice.has_keys else {}),
-            "ends_on_mean": self.ends_on_mean,
+            "choice": self.choice.state_dict(),
             "totals": self.totals.state_dict(),
             "state": state,
             "coverage": (self.leader_snapshot or self).coverage.encode(),
@@ -497,34 +492,25 @@ class SyncDriver:
     def take_settings(self, values: Mapping[str, Any]) -> None:
         """Take the settings that a state has chosen. Raise UsageError if any others differ."""
         if values["rule"] == self.rule.name:
-            self.choice.load_state_dict(values.get("choice"))
+            self.choice.load_state_dict(values["choice"])
         for name, own in self._describe().items():
-            if values[name] != own and not self._differs_by_default_margin(values[name], own):
+            if values[name] != own:
                 raise UsageError(
                     f"This worker has sync {name} {own}, but the fleet has {values[name]}. Start it with "
                     "the run's original script and arguments."
                 )
 
-    def _differs_by_default_margin(self, stored: object, own: Any) -> bool:
-        """Up to 0.6, LeaderGated's default margin was 0.5. Such a run keeps it."""
-        is_measured = isinstance(self.rule, LeaderGated) and self.rule.margin is None
-        return is_measured and isinstance(own, dict) and stored == own | {"margin": EARLIER_MARGIN}
-
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load a state that passes :meth:`take_settings`."""
         self.take_settings(values)
-        if self._differs_by_default_margin(values["settings"], self.rule.settings()):
-            assert isinstance(self.rule, LeaderGated)
-            self.choice.rule = replace(self.rule, margin=EARLIER_MARGIN)
-        self.ends_on_mean = values.get("ends_on_mean", False)
-        self.totals.load_state_dict(values.get("totals", {}))
-        indices = sorted({*self.flat.initial_indices, *values.get("unfrozen", ())})
+        self.totals.load_state_dict(values["totals"])
+        indices = sorted({*self.flat.initial_indices, *values["unfrozen"]})
         if indices != self.flat.indices:
             self.flat.select(indices)
         if self.center_join is not None:
             self.center_join.withdraw()
         self.leader_snapshot = None
-        self.coverage = Coverage.decode(values.get("coverage", ""))
+        self.coverage = Coverage.decode(values["coverage"])
         self.dropped = self.prepared = EMPTY
         self._awaits_admission = True
         self._state = None

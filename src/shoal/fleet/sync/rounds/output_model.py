@@ -312,7 +312,7 @@ class OutputModelCache:
             for which in wanted:
                 self._last = build_output_model(which, self.rounds, exchange, self.executor, step)
                 final = self.final_state() if self._is_final_served else None
-                if final and which == final.get("which", "mean"):
+                if final and which == final["which"]:
                     self._last = self.served[which]
                 self.served[which] = self._last
         exchange.confirm()
@@ -345,7 +345,7 @@ class OutputModelCache:
         """
         step = self.progress.step
         if self._is_final_loaded and (final := self.final_state()):
-            self._serve({"which": "mean", **final})
+            self._serve(final)
             self._is_final_served = True
             return True
         self.load_final_state(None)

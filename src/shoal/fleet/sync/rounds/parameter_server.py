@@ -128,10 +128,9 @@ class ParameterServer:
         """Load a state as a cached copy."""
         with self._lock:
             self.value = values["value"]
-            # 0.2.0 and earlier used another key for the version, and stored less.
-            self.version = int(values["visits" if "visits" in values else "version"])
-            self.coverage = Coverage.decode(values.get("coverage", ""))
-            self.counted = {str(k): int(n) for k, n in values.get("counted", {}).items()}
+            self.version = int(values["version"])
+            self.coverage = Coverage.decode(values["coverage"])
+            self.counted = {str(k): int(n) for k, n in values["counted"].items()}
             self.is_primary = False
 
     def _view(self) -> ParameterServerState | None:

@@ -52,6 +52,5 @@ class RoundTotals:
         return {"count": self.count, "payload_bytes": self.payload_bytes}
 
     def load_state_dict(self, values: Mapping[str, int]) -> None:
-        """Load the totals. Those of a state from 0.7 or earlier are empty, and start at 0."""
-        self.count = values.get("count", 0)
-        self.payload_bytes = values.get("payload_bytes", 0)
+        self.count = values["count"]
+        self.payload_bytes = values["payload_bytes"]
