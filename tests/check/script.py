@@ -68,17 +68,13 @@ scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 4 * len(loader
 average = torch.optim.swa_utils.AveragedModel(model)
 schedule = shoal.schedules.cosine(warmup_samples=count // 4)
 seed = 5 if "own_seed" in faults else None
-carries = "large_on_primary" in faults
-fleet = shoal.init(
-    model, optimizer, schedule=schedule, run_dir="real_run", seed=seed, carry_variables=carries
-)
+fleet = shoal.init(model, optimizer, schedule=schedule, run_dir="real_run", seed=seed)
 fleet.register("average", average)
 if "timer" in faults:
     fleet.register("timer", Timer())
 passes = fleet.register("passes", [0])
 updates = 0
 best = float("inf")
-bank = torch.zeros(2**15)
 for _ in fleet.epochs(4):
     weights = 0.0
     for x, y in fleet.batches(loader):
@@ -101,8 +97,6 @@ for _ in fleet.epochs(4):
             weights += model[0].bias.sum().item()
             if "unregistered_best" in faults:
                 best = min(best, fleet.step_count)
-            if "large_on_primary" in faults and fleet.is_primary:
-                bank += 1
             updates += "unregistered_counter" in faults
             if fleet.is_primary or "average_on_primary" not in faults:
                 average.update_parameters(model)

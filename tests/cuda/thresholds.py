@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 import torch
 
-from shoal.compat.variables import carried
 from shoal.distributed import static, static_rank_store
 from shoal.distributed.control import checkpoint_store, setup_client, setup_payloads
 from shoal.distributed.elastic import state_server, two_level_sums
@@ -97,7 +96,6 @@ NOT_CROSSED = {
     "Only a port under torchrun has them.": [static._CHUNK_BYTES, static_rank_store._CHUNK_BYTES],
     "They need a script's own collectives.": [collectives.INLINE_BYTES, setup_client._CHUNK_BYTES],
     "They need save hooks.": [accelerator._MAX_COMPARED_BYTES, rank_entries._MAX_HOOK_BYTES],
-    "It needs carry_variables.": [carried.SMALL_BYTES],
     "It needs a state of thousands of entries.": [rollback._MAX_ENTRIES],
     "They repeat what the steps at powers of two do.": [
         replica_check.CHECK_EVERY_STEPS,

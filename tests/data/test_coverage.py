@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.compat.samples import migrate_leases
 from shoal.data.coverage import Coverage
 from shoal.data.ledger import SampleLedger
 
@@ -77,42 +76,6 @@ def test_a_sample_lost_after_its_epoch_is_offered_until_it_is_trained_or_abandon
     assert (listed(ledger.late), ledger.used, ledger.discarded) == ([2], 2, 2)
     ledger.reconcile(cover([0, 3]))  # The epoch can no longer be read.
     assert (listed(ledger.late), ledger.epoch) == ([], 1)
-
-
-def test_released_states_may_lack_entries():
-    empty = SampleLedger(samples=8)
-    pool = {"samples": 8, "mark": 0, "returned": [], "discarded": 0, "leases": {}}
-    assert SampleLedger.from_state({"samples": 8}) == empty
-    assert migrate_leases({"pool": pool, "drawn": {}}, samples=8, epoch=0) == empty
-    assert migrate_leases({"mark": {}}, samples=8, epoch=0) == empty
-    assert migrate_leases({"mark": {}}, samples=None, epoch=0) is None
-
-
-def test_released_skipped_and_missed_samples_are_not_used():
-    pool = {"samples": 8, "mark": 8, "returned": [], "discarded": 0, "leases": {}, "skipped": 2}
-    ledger = migrate_leases({"pool": pool, "drawn": {}, "missed": 1}, samples=8, epoch=1)
-    assert (ledger.used, ledger.discarded, ledger.skipped) == (5, 1, 2)
-
-
-def test_released_background_state_counts_within_each_epoch():
-    state = {"mark": {"epochs": [[2, 8, 3, []]]}}
-    assert migrate_leases(state, samples=8, epoch=2).free.spans == ((19, 24),)
-
-
-def test_released_periodic_state_keeps_its_counts():
-    pool = {"samples": 20, "mark": 16, "returned": [[2, 4]], "used": 5, "discarded": 1}
-    pool["leases"] = {"w0": [[8, 12]], "w1": [[12, 16]]}
-    state = {"pool": pool, "drawn": {"w0": 3}, "missed": 0, "unshared": {"w0": 1, "w1": 2}}
-    ledger = migrate_leases(state, samples=20, epoch=0)
-    assert ledger.free.spans == ((2, 4), (11, 20))
-    assert (ledger.used, ledger.discarded) == (6, 3)
-
-
-def test_released_background_state_may_be_older_than_its_weights():
-    state = {"mark": {"epochs": [[0, 8, 6, [[2, 3]]]], "used": 4, "discarded": 1}}
-    assert migrate_leases(state, samples=8, epoch=0).free.spans == ((2, 3), (6, 8))
-    later = migrate_leases(state, samples=8, epoch=1)
-    assert (later.free.spans, later.used) == (((8, 16),), 7)
 
 
 def test_the_launcher_can_import_coverage_without_torch():

@@ -13,7 +13,7 @@ from tests.examples.test_readme_port import port_example
 
 ALL_REDUCE = {"allreduce", "base", "conflicts", "states"}
 UNUSED = {
-    "old formats and carry_variables": ["compat"],
+    "carried variables": ["migrate.variables", "migrate.variable_values"],
     "sharding": [
         "fleet.sharding",
         "fleet.default_group.dcp_saves",
@@ -100,10 +100,7 @@ def test_a_start_a_join_and_a_resume_import_no_unused_feature(tmp_path, monkeypa
 def test_a_feature_that_the_script_uses_is_found(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     script = port_example().replace("19200", "1920")
-    script = script.replace(
-        "init(model, optimizer)", "init(model, optimizer, carry_variables=True)"
-    )
     Path("ported.py").write_text(script + LIST_MODULES)
 
-    _, (modules,) = run_port("--workers", "1", "ported.py", "--epochs=1")
-    assert find_used_features(modules) == {"old formats and carry_variables": ["compat"]}
+    _, (modules,) = run_port("--workers", "1", "--sync", "local_sgd", "ported.py", "--epochs=1")
+    assert find_used_features(modules).keys() == {"sync rounds", "sync rules"}

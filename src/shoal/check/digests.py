@@ -36,7 +36,7 @@ from shoal.fleet.state.scheduler_state import SchedulerState
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind
-from shoal.fleet.variables.watch import REGISTERED_NAME, ScriptVariables
+from shoal.fleet.variables.watch import ScriptVariables
 
 _MAX_DEPTH = 8
 _MAX_ENTRIES = 4096
@@ -144,7 +144,7 @@ def sketch_state(session: WorkerSession) -> dict[str, Any]:
         registered = {
             part.name: part.save()
             for part in session.worker_state.parts.list_shared(Origin.SCRIPT)
-            if part.name != REGISTERED_NAME and not part.runs_hooks
+            if not part.runs_hooks
             if not (_is_torch_scheduler(part.source) or _is_per_rank(part, session))
         }
     if PLAIN_LOOP in registered:

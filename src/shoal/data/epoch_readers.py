@@ -20,7 +20,7 @@ from shoal._support.generators import (
 )
 from shoal._support.trees import list_tensors
 from shoal.data.draws import Draws, Upcoming, pin_if_possible
-from shoal.data.fingerprint import Fingerprint, fingerprint_dataset
+from shoal.data.fingerprint import Fingerprint, fingerprint_dataset, match_migrated
 from shoal.data.loaders import (
     LoaderSettings,
     SampledEpoch,
@@ -48,6 +48,7 @@ from shoal.data.streams import (
     first_bookmark,
     open_window,
     repeat_passes,
+    warn_about_new_order,
 )
 from shoal.errors import ShoalError, UsageError
 
@@ -63,7 +64,7 @@ class DataProgress(Protocol):
     completed_epochs: int
     data: dict[str, Any]
     fingerprint: str
-    legacy_fingerprint: list[float]
+    migrated_fingerprint: list[float]
     sets_differ: bool
 
     @property
@@ -149,8 +150,8 @@ class EpochReader(ABC):
         """Summarize the data, unless checksums of what is read cover it."""
         return None
 
-    def match_legacy_fingerprint(self) -> bool | None:
-        """Whether this is the data of a checkpoint of shoal 0.1 or 0.2, or None if that is unknown."""
+    def match_migrated_fingerprint(self) -> bool | None:
+        """Whether this is the data of ``progress.migrated_fingerprint``, or None if that is unknown."""
         return None
 
     def release(self, offset: int) -> None:  # noqa: B027 - optional hook
@@ -227,10 +228,9 @@ class DatasetReader(EpochReader):
     def _find_batch_ranks(self) -> int | None:
         """Return the ranks as which the run draws from a batch sampler, or None before its first one.
 
-        They decide the order, so a resume at another size keeps them. Up to 0.6, there was always one.
+        They decide the order, so a resume at another size keeps them.
         """
-        last = self.progress.data
-        ranks = last.get("ranks", 1 if "epoch" in last else None)
+        ranks = self.progress.data.get("ranks")
         if ranks is None and self.settings.wraps_ranks:
             return self.settings.wrapped_ranks if self._keeps_ranks else 1
         return ranks
@@ -326,13 +326,11 @@ class DatasetReader(EpochReader):
         self._is_comparable = bool(found.samples)
         return found
 
-    def match_legacy_fingerprint(self) -> bool | None:
-        stored = self.progress.legacy_fingerprint
+    def match_migrated_fingerprint(self) -> bool | None:
+        stored = self.progress.migrated_fingerprint
         if not stored or self.settings.worker_data != "same":
             return None
-        from shoal.compat.fingerprint import match_legacy_fingerprint
-
-        return match_legacy_fingerprint(self._dataset, stored)
+        return match_migrated(self._dataset, stored)
 
     @property
     def length(self) -> int:
@@ -425,7 +423,10 @@ class DatasetReader(EpochReader):
             self.checksum = str(epoch), checksum
         last, checksum = progress.data, self.checksum[1]
         if (last.get("epoch"), last.get("checksum")) != (epoch, checksum):
-            if progress.offset and last.get("epoch") == epoch and settings.worker_data != "shard":
+            is_begun = progress.offset and last.get("epoch") == epoch
+            if is_begun and last.get("may_reorder"):
+                warn_about_new_order(epoch)
+            elif is_begun and settings.worker_data != "shard":
                 raise UsageError(
                     f"The sampler's order for epoch {epoch} differs from the one that the run has "
                     "partly trained, so samples would be skipped or repeated. Use the run's sampler "
@@ -490,11 +491,7 @@ class DatasetReader(EpochReader):
 
     def _sample(self, epoch: int) -> SampledEpoch:
         missed = self._count_missed(epoch)
-        last, seed = self.progress.data, self.progress.seed
-        is_from_0_2 = last.get("epoch") == epoch and "since" not in last
-        sampled = run_sampler(
-            self.sampling, seed=seed, epoch=epoch, missed=missed, forces_epoch=is_from_0_2
-        )
+        sampled = run_sampler(self.sampling, seed=self.progress.seed, epoch=epoch, missed=missed)
         if self.size not in (len(sampled.indices), MAX_SAMPLES):
             raise UsageError(
                 f"The sampler yielded {len(sampled.indices):,} indices in epoch {epoch}, but its length "

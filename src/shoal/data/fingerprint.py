@@ -20,9 +20,11 @@ import torch
 from torch.utils.data import ConcatDataset, Subset
 
 from shoal._support.trees import attributes_of
+from shoal.data.draws import Draws
 from shoal.data.isolation import run_isolated
 from shoal.data.randomness import SampleRandomness
 from shoal.data.sources import runs_user_code, source_of
+from shoal.migrate import data_fingerprints
 
 _COLUMN_ROWS = 16
 _SAMPLES = 8
@@ -100,6 +102,30 @@ def fingerprint_dataset(dataset: Any, *, reads_samples: bool = True) -> Fingerpr
         return replace(found, samples=_summarize_samples(dataset, found.length, 1))
     except Exception:  # a sample of an unusual type must not stop the training
         return replace(found, samples={})
+
+
+def match_migrated(dataset: Any, stored: list[float]) -> bool | None:
+    """Return whether a data set has a migrated state's fingerprint, or None if it is random or unreadable.
+
+    The samples are read in an isolated process, so that no record is consumed.
+    """
+
+    def summarize() -> list[float]:
+        source = source_of(dataset)
+        if source.in_memory:
+            return data_fingerprints.summarize_columns(
+                len(source), lambda rows: source.batch(rows, seed=0, epoch=0, restores=True)
+            )
+        with Draws(dataset, seed=0, shuffled=False, collate=lambda samples: samples[0]) as draws:
+            return data_fingerprints.summarize_samples(
+                len(source), lambda row: draws.fetch(row, row + 1)
+            )
+
+    answer = run_isolated(
+        lambda: json.dumps(summarize()).encode(), timeout_seconds=_TIMEOUT_SECONDS
+    )
+    own = json.loads(answer or "[]")
+    return data_fingerprints.are_close(own, stored) if own else None
 
 
 def _checksum_subsets(dataset: Any, crc: int = 0) -> int:

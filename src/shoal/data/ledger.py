@@ -120,5 +120,5 @@ class SampleLedger:
     @classmethod
     def from_state(cls, values: Mapping[str, Any]) -> SampleLedger:
         """Invert :meth:`state_dict`."""
-        spans: dict[str, Any] = {key: Coverage.decode(values.get(key, "")) for key in _COVERAGES}
+        spans: dict[str, Any] = {key: Coverage.decode(values[key]) for key in _COVERAGES}
         return cls(**{**values, **spans})

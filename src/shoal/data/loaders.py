@@ -650,7 +650,7 @@ def set_epoch(target: Any, epoch: int, *, force: bool = False) -> None:
     """Call ``target.set_epoch(epoch)``, unless the script has set a number of its own.
 
     Args:
-        force: call it in any case, as shoal 0.2 did, to finish an epoch that it began.
+        force: call it in any case, to repeat or predict another epoch.
     """
     found = _read_epoch(target)
     last = getattr(target, "_shoal_epoch", -1)

@@ -75,12 +75,12 @@ class Stream:
         is_restarted = not settings.persistent_workers or _is_stateful(settings.dataset)
         return not (settings.num_workers and is_restarted)
 
-    def start_pass(self, *, seed: int, epoch: int, version: int) -> Any:
+    def start_pass(self, *, seed: int, epoch: int) -> Any:
         """Return the iterable of a new pass. ``seed`` is for new loader processes."""
         settings, data = self.settings, self.settings.dataset
         if hasattr(data, "set_epoch"):
             counts_from_one = any(c.__module__.startswith("litdata.") for c in type(data).__mro__)
-            set_epoch(data, epoch + counts_from_one, force=version == 1)
+            set_epoch(data, epoch + counts_from_one)
         if not settings.num_workers:
             return data
         if not self.may_remember_passes:
@@ -107,17 +107,9 @@ class Stream:
 class StreamPass:
     """One iteration over a stream, optionally from a ``state``. ``seed`` is for loader processes."""
 
-    def __init__(
-        self,
-        stream: Stream,
-        *,
-        seed: int,
-        epoch: int,
-        version: int = CHECKSUM_VERSION,
-        state: Any = None,
-    ) -> None:
+    def __init__(self, stream: Stream, *, seed: int, epoch: int, state: Any = None) -> None:
         self._is_remote = bool(stream.settings.num_workers)
-        self._stream = stream.start_pass(seed=seed, epoch=epoch, version=version)
+        self._stream = stream.start_pass(seed=seed, epoch=epoch)
         state = copy.deepcopy(state or {})
         if "stream" in state:
             self._stream.load_state_dict(state["stream"])
@@ -224,7 +216,7 @@ class StreamWindow:
             self._randomness.at(0)
             state = saved and saved["state"]
             self._pass = StreamPass(
-                stream, seed=sample_seed(seed, epoch, 0), epoch=epoch, version=version, state=state
+                stream, seed=sample_seed(seed, epoch, 0), epoch=epoch, state=state
             )
             if saved:
                 self._randomness.at(self.start)
@@ -262,10 +254,9 @@ class StreamWindow:
         if (before - 1) // STATE_EVERY_SAMPLES != (self.stop - 1) // STATE_EVERY_SAMPLES:
             state = self._pass.state_dict()
             # Seeding here lets a reader that starts from this state draw the same numbers. Other
-            # streams keep any seed that they set themselves, except in an epoch begun by shoal 0.2.
-            if state or self._version == 1:
-                self._randomness.at(self.stop)
+            # streams keep any seed that they set themselves.
             if state:
+                self._randomness.at(self.stop)
                 self._states.append(
                     {"offset": self.stop, "checksum": self._checksums[-1], "state": state}
                 )
@@ -322,7 +313,7 @@ def first_bookmark(epoch: int) -> StreamPosition:
 
 
 def _checksum_version(stream: Stream, bookmark: StreamPosition) -> int:
-    return 0 if stream.settings.worker_data == "unchecked" else bookmark.get("version", 1)
+    return 0 if stream.settings.worker_data == "unchecked" else bookmark["version"]
 
 
 def repeat_passes(stream: Stream, passes: list[StreamPosition], *, seed: int) -> None:
@@ -383,6 +374,15 @@ def _prepare_rewind(stream: Any) -> Callable[[], object]:
     return partial(setattr, stream, "_starting_state_dict", None)
 
 
+def warn_about_new_order(epoch: int) -> None:
+    """Only a migrated position has ``may_reorder``, which allows another order for the rest of its epoch."""
+    _log.warning(
+        "The order of epoch %d differs from the one that the run has partly trained, so this epoch can "
+        "repeat and skip samples. An upgrade of shoal can cause that once. Check that the data is the same.",
+        epoch,
+    )
+
+
 def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> StreamWindow:
     """Open a stream at a bookmark, or raise UsageError if it now has other samples before that."""
     stream, epoch = source.settings.dataset, bookmark["epoch"]
@@ -406,7 +406,11 @@ def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> Strea
         )
         rewind()
     window = open_stream()
-    if not window.reaches(bookmark):
+    is_same = window.reaches(bookmark)
+    if not is_same and bookmark.get("may_reorder") and window.start == bookmark["offset"]:
+        warn_about_new_order(epoch)
+        bookmark |= {"checksum": window.checksum(window.start), "saved": None}
+    elif not is_same:
         window.close()
         rewind()
         note = ""

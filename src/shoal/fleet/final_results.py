@@ -20,10 +20,10 @@ from shoal.errors import ResumableStop
 from shoal.fleet.checkpoint.earlier_files import download_remaining_files
 from shoal.fleet.checkpoint.final_claim import FinalClaim
 from shoal.fleet.checkpoint.model_file import write_final_weights
-from shoal.fleet.recovery.rank_state import RANKS
 from shoal.fleet.session import Lifecycle
 from shoal.fleet.state.parts import save_parts
 from shoal.fleet.state.progress import StopPoint
+from shoal.fleet.state.records import RANKS
 from shoal.fleet.strategies.base import SyncStrategy
 
 _log = logging.getLogger(__name__)

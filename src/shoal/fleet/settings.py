@@ -59,7 +59,6 @@ class InitArguments:
     batch_norm: str = "worker"
     deterministic: bool = False
     seed: int | None = None
-    carry_variables: bool = False
     unregistered_state: UnregisteredState = "warn"
     run_dir: str | os.PathLike[str] | None = None
     resume: bool | None = None

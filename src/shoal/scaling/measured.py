@@ -89,8 +89,8 @@ class TrainingAdvice:
             raise UsageError(f"{path} is invalid ({str(error).rstrip('.')}). {remedy}") from error
 
     def to_dict(self) -> dict[str, Any]:
-        """Invert :meth:`from_dict`. An empty goal is omitted, so older checkpoints still match."""
-        return {key: value for key, value in asdict(self).items() if key != "goal" or value}
+        """Invert :meth:`from_dict`."""
+        return asdict(self)
 
     def write(self, directory: Path) -> None:
         write_json(directory / ADVICE_FILE, self.to_dict())

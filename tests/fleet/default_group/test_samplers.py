@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
 from shoal.data.epoch_readers import DatasetReader
-from shoal.fleet.state.progress import TrainingProgress
 from tests.fleet.default_group.positions import assuming_position
 from tests.printed import list_warnings
 from tests.support.threads import Ended, ThreadScript, run_workers
@@ -156,20 +155,11 @@ def test_a_resume_at_another_size_keeps_them(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_epoch_that_an_earlier_release_began_keeps_its_order(tmp_path, monkeypatch):
-    """Up to 0.6, the batch sampler ran once over all indices, and the record had no ranks."""
-    save = TrainingProgress.state_dict
-
-    def save_without_ranks(progress):
-        state = save(progress)
-        state["data"].pop("ranks", None)
-        return state
-
+def test_an_epoch_that_was_drawn_as_one_rank_keeps_its_order(tmp_path, monkeypatch):
     seen = []
     options = {"seen": seen, "run_dir": tmp_path, "resume": True, "unregistered_state": "ignore"}
     with monkeypatch.context() as earlier:
         earlier.setattr(DatasetReader, "_find_batch_ranks", lambda reader: 1)
-        earlier.setattr(TrainingProgress, "state_dict", save_without_ranks)
         run_workers(2, lambda world: train_ported(world, Buckets, max_steps=1, **options))
     assert 0 < len(seen) < len(SAMPLES)
     run_workers(2, lambda world: train_ported(world, Buckets, **options))

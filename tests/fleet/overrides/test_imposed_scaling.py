@@ -15,7 +15,7 @@ import shoal
 from shoal.cli.options import add_batch_policy
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
-from shoal.fleet.optim.scaling import RateScaling
+from shoal.fleet.optim.scaling import FirstStep, RateScaling
 from shoal.fleet.overrides.imposed_scaling import ImposedScaling
 from tests.fleet.growth_oracle import X, Y, make_loader, make_model, read_weights
 from tests.fleet.scaling_oracle import (
@@ -182,15 +182,14 @@ def test_a_resume_keeps_the_first_batch_and_may_add_the_option(started_with, mon
     assert_close(train(None, run_dir=tmp_path, resume=True), expected)
 
 
-def test_an_earlier_releases_last_size_is_not_taken_for_the_reference():
-    scaling = RateScaling(shoal.scaling.Dynamic(reference_batch=1))
-    scaling.load_state_dict(
-        {"name": "unscaled", "settings": {}, "state": None}, workers=1, from_peer=False
+def test_an_assumed_first_size_is_not_taken_for_the_reference():
+    scaling = RateScaling(
+        shoal.scaling.Dynamic(reference_batch=1), FirstStep(1, None, is_assumed=True)
     )
     scaling.begin_step(4)
     scaling.commit_step(4, 1)
     scaling.takes_first_batch = True  # A later resume adds the option.
-    scaling.load_state_dict(scaling.state_dict(), workers=1, from_peer=True)
+    scaling.load_state_dict(scaling.state_dict(), from_peer=True)
     with pytest.raises(shoal.UsageError, match="--scaling auto:BATCH"):
         scaling.begin_step(32)
 

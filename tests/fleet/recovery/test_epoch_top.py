@@ -110,9 +110,9 @@ def test_a_break_that_only_the_repeat_takes_warns_and_loses_nothing(tmp_path, ca
 
 
 def test_a_checkpoint_without_scores_warns(tmp_path, monkeypatch, caplog):
-    released = {"calls": 0, "cursor": 0, "parts": [], "finished": []}
+    empty = EvaluationState().state_dict()
     with monkeypatch.context() as patch:
-        patch.setattr(EvaluationState, "state_dict", lambda _: released)
+        patch.setattr(EvaluationState, "state_dict", lambda _: empty)
         run(stop_at=3, run_dir=tmp_path)
     assert_same(run(run_dir=tmp_path, resume=True)[-1], run_undisturbed()[-1])
     assert "uses the weights of step 3" in caplog.text

@@ -274,7 +274,7 @@ def test_a_state_of_another_run_is_refused_by_name(change: dict[str, Any], named
 def test_another_format_is_refused() -> None:
     run = train(epochs=1, close=False)
     tree: Any = run.fleet._worker_state.snapshot()
-    tree["progress"]["format"] = 99
+    tree["format"] = 99
     with pytest.raises(ValueError, match="format 99"):
         run.fleet._worker_state.restore(tree)
     run.fleet.close()

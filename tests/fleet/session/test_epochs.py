@@ -186,20 +186,6 @@ def test_a_finished_run_stays_finished(tmp_path: Path) -> None:
     assert [row[0] for row in life(run_dir=tmp_path, resume=True, epochs=4)[0]] == [3]
 
 
-def test_a_state_of_the_first_format_is_read() -> None:
-    run = train(epochs=1, close=False)
-    tree: Any = run.fleet._worker_state.snapshot()
-    tree["progress"]["format"] = 1
-    del tree["progress"]["bodies"]
-    run.fleet.close()
-    other = classifier()
-    with shoal.init(other, OPTIMIZERS["heavy_ball"](other.parameters())) as fleet:
-        fleet._worker_state.restore(tree)
-        fleet._world._started = True  # type: ignore[attr-defined]
-        epochs = fleet.epochs(2)
-        assert next(epochs) == 1 and fleet._progress.completed_epochs == 1
-
-
 @pytest.mark.parametrize("workers", [1, 2])
 def test_batches_twice_in_one_epoch(workers: int) -> None:
     def loop(world: Any) -> None:

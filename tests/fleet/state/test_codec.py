@@ -19,7 +19,6 @@ from shoal._support.trees import list_tensors, map_tensors
 from shoal.errors import UsageError
 from shoal.fleet.state.codec import PICKLE, Components, ValueCodec, comparing, is_plain, node
 from shoal.fleet.state.pickles import list_contents
-from shoal.fleet.state.released_values import upgrade, upgrade_optimizer
 from tests.fleet.state.test_value_types import Box, Holder, Level, Point, describe, transfer
 
 CODEC = ValueCodec()
@@ -29,7 +28,7 @@ META = torch.device("meta")
 
 
 def restore(value, codec=CODEC, own=None):
-    return codec.decode(upgrade(transfer(codec.encode(value))), lambda: own)
+    return codec.decode(transfer(codec.encode(value)), lambda: own)
 
 
 def reorder():
@@ -247,34 +246,10 @@ def test_a_device_has_the_loading_workers_index():
 
 def test_a_sparse_tensor_is_not_coalesced():
     parts = [torch.tensor([[1, 1]]), torch.ones(2), [3], False]
-    released = CODEC.decode(upgrade_optimizer({"sparse_coo": parts}))
-    restored, coalesced = restore([released, released.coalesce()])
+    sparse = CODEC.decode(node("sparse", parts))
+    restored, coalesced = restore([sparse, sparse.coalesce()])
     assert restored._values().tolist() == [1, 1] and restored.shape == (3,)
     assert not restored.is_coalesced() and coalesced.is_coalesced()
-
-
-RELEASED_NODES = [
-    (upgrade, {"shoal.value": 1}),
-    (upgrade, {"shoal.packed": "weight", "name": "bias"}),
-    (upgrade, {"shoal array": 1}),
-    (upgrade, {"shoal dict": [(1, 2)]}),
-    (upgrade, {"shoal deque": [1], "maxlen": 2}),
-    (upgrade, {"shoal set": [1]}),
-    (upgrade, {"shoal frozenset": [1]}),
-    (upgrade, {"shoal torch generator": 1, "device": "cpu"}),
-    (upgrade, {"shoal random": "[]"}),
-    (upgrade, {"shoal numpy generator": "[]", "is_legacy": True}),
-    (upgrade_optimizer, {"shoal.packed": "packed", "state": 1}),
-    (upgrade_optimizer, {"packed": "set", "value": [1]}),
-    (upgrade_optimizer, {"sparse_coo": []}),
-]
-
-
-@pytest.mark.parametrize(("translate", "released"), RELEASED_NODES)
-def test_a_released_node_is_found_at_any_depth(translate, released):
-    present = translate({"a": [0, ({"b": released},)]})["a"][1][0]["b"]
-    assert present != released
-    assert translate(present) is present
 
 
 class Quantized(torch.Tensor):
@@ -293,7 +268,7 @@ torch.serialization.add_safe_globals([Quantized])
 
 def test_a_tensor_subclass_is_rebuilt_from_its_parts():
     parts = [f"{__name__}:Quantized", {"codes": torch.ones(1)}, 0.5, (2, 3), (1, 2)]
-    tensor = restore(CODEC.decode(upgrade_optimizer({"packed": "subclass", "value": parts})))
+    tensor = restore(CODEC.decode(node("subclass", parts[1:], of=parts[0])))
     assert [tensor.codes, tensor.scale, tensor.shape, tensor.stride()] == [1, *parts[2:]]
 
 

@@ -15,7 +15,7 @@ import torch
 from shoal.errors import UsageError
 from shoal.fleet.state.parts import Part
 from shoal.fleet.state.plain_values import InPlaceState, ValueState, load_in_place, make_stateful
-from shoal.fleet.state.scheduler_state import SchedulerNumbers, SchedulerState, accept_released
+from shoal.fleet.state.scheduler_state import SchedulerNumbers, SchedulerState, mark_complete
 from tests.fleet.state.test_value_types import (
     Box,
     Frozen,
@@ -148,12 +148,6 @@ def test_a_replaced_variable_gets_a_new_value_of_its_class(make):
     assert describe([own, loaded]) == describe([make(1), make(2)])
 
 
-def test_a_released_variable_loads_its_state_dict_and_its_numbers():
-    own = Holder()
-    assert ValueState(own).load(own, {"value": {"state": {"a": 1}, "numbers": {"b": 2}}}) is own
-    assert vars(own) == {"a": 1, "b": 2}
-
-
 def test_a_new_tensor_goes_to_its_neighbors_device_or_else_to_where_it_was():
     values, meta = ValueState(), torch.device("meta")
     state = values.save([torch.ones(1)], "")
@@ -263,7 +257,7 @@ def test_a_part_that_was_taken_for_a_scheduler_has_gaps_only_in_a_released_state
     holder = Holder()
     holder.recent = None
     raw = Part.from_object("part", holder)
-    part = accept_released(raw.encoded([], torch.device("cpu")), raw)
+    part = mark_complete(raw.encoded([], torch.device("cpu")), raw)
     state = part.save()
     holder.recent = {1}
     part.load({"recent": None})
@@ -275,6 +269,6 @@ def test_a_part_that_was_taken_for_a_scheduler_has_gaps_only_in_a_released_state
 def test_such_a_parts_state_need_not_be_a_dict():
     loaded = []
     raw = Part("part", save=lambda: [{1}], load=loaded.append)
-    part = accept_released(raw.encoded([], torch.device("cpu")), raw)
+    part = mark_complete(raw.encoded([], torch.device("cpu")), raw)
     part.load(part.save())
     assert loaded == [[{1}]]

@@ -252,17 +252,6 @@ def test_a_save_function_may_return_large_and_foreign_arrays(tmp_path):
     assert train(3, resume=True) == [(3, 8), (3, 4)]
 
 
-def test_strict_mode_stops_at_what_cannot_be_carried(tmp_path):
-    model, optimizer = build()
-    numbers = (number for number in range(100))
-    options = {"carry_variables": True, "unregistered_state": "error", "run_dir": tmp_path}
-    fleet = shoal.init(model, optimizer, **options)
-    with pytest.raises(UsageError, match="cannot carry numbers"), fleet:
-        for x in fleet.steps(X, local_batch=1, max_steps=3):
-            fleet.backward(next(numbers) * model(x).mean())
-            fleet.step()
-
-
 class Queue(nn.Linear):
     pointer = 0
 

@@ -2,9 +2,6 @@
 
 from dataclasses import replace
 
-import pytest
-
-from shoal.errors import UsageError
 from shoal.fleet.state.progress import (
     EvaluationState,
     GatherMessage,
@@ -87,29 +84,15 @@ def test_a_resume_clears_the_stop():
     assert progress == train("a")
 
 
-def test_a_state_is_a_plain_copy_under_the_released_keys():
-    progress = replace(train("ab"), completed_epochs=5, legacy_fingerprint=[1.0])
+def test_a_state_is_a_plain_copy():
+    progress = replace(train("ab"), completed_epochs=5, migrated_fingerprint=[1.0])
     progress.stopped = StopPoint.BETWEEN_EPOCHS
     state = progress.state_dict()
-    assert (state["bodies"], state["mark"], type(state["stopped"])) == (5, [1.0], int)
+    assert (state["bodies"], type(state["stopped"])) == (5, int)
     loaded = load(state)
     state["limits"].append(1)
     assert loaded == progress and not progress.limits
     assert loaded.stopped is StopPoint.BETWEEN_EPOCHS
-    assert replace(progress, fingerprint="new").state_dict()["mark"] == []
-
-
-def test_the_first_format_counts_every_trained_epoch_as_complete():
-    stored = {"step": 7, "cursor": 25, "samples": 10}
-    expected = TrainingProgress(**stored, completed_epochs=2, epoch_start_step=7)
-    assert load(stored | {"format": 1}) == expected
-    with pytest.raises(UsageError, match="has format 4"):
-        load(stored | {"format": 4})
-
-
-def test_releases_that_lack_the_value_codec_refuse_a_new_state():
-    state = train("a").state_dict()
-    assert state["format"] > 2 and load(state | {"format": 2}) == train("a")
 
 
 def test_a_message_survives_encoding():
@@ -133,9 +116,3 @@ def test_a_joiner_receives_the_evaluations_that_it_cannot_repeat():
     joiner = EvaluationState()
     joiner.load_state_dict(state.state_dict())
     assert joiner == state
-
-
-def test_an_earlier_releases_evaluation_state_has_no_recorded_scores():
-    state = EvaluationState(top=TopRecord(3), setup_scores={"0": b"first"})
-    state.load_state_dict({"calls": 2, "cursor": 0, "parts": [], "finished": []})
-    assert state == EvaluationState(calls=2)

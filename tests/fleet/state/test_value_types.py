@@ -28,8 +28,8 @@ from shoal.fleet.optim.scheduler_roles import is_scheduler
 from shoal.fleet.state.codec import Components, ValueCodec, bytes_to_tensor
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.plain_values import InPlaceState
-from shoal.fleet.state.released_values import upgrade, upgrade_optimizer
 from shoal.fleet.state.scheduler_state import SchedulerState
+from shoal.migrate.values import translate_optimizer, translate_part
 from tests.printed import list_warnings
 from tests.support.threads import ThreadScript, run_workers
 
@@ -226,7 +226,7 @@ class TestEveryType:
 def test_a_decoded_value_has_the_same_state(name):
     codec = ValueCodec(marks_devices=True)
     state = transfer(codec.encode(TYPES[name](2)))
-    value = codec.decode(upgrade(state), lambda: TYPES[name](0))
+    value = codec.decode(state, lambda: TYPES[name](0))
     assert describe(value) == describe(TYPES[name](2))
     assert states_equal(codec.encode(value), state)
 
@@ -374,7 +374,7 @@ def test_the_encodings_of_earlier_releases_are_read():
             {"shoal.packed": "on device", "tensor": {"shoal.packed": "weight", "name": "w"}},
             torch.ones(1),
         ),
-        ({"shoal.packed": "packed", "state": PICKLED}, PICKLED),
+        ({"shoal.packed": "packed", "state": PICKLED}, translate_part("", PICKLED)),
         ({"shoal dict": [(0.5, {"shoal array": torch.arange(2)})]}, {0.5: np.arange(2)}),
         ({"shoal deque": [{"shoal set": [1]}], "maxlen": 2}, deque([{1}], 2)),
         ({"shoal frozenset": [1]}, frozenset([1])),
@@ -386,7 +386,7 @@ def test_the_encodings_of_earlier_releases_are_read():
         ({"shoal torch generator": TORCH.get_state(), "device": "cpu"}, TORCH),
     ]
     for state, value in parts:
-        assert describe(unpack(state, {"w": torch.ones(1)})) == describe(value)
+        assert describe(unpack(translate_part("", state), {"w": torch.ones(1)})) == describe(value)
     optimizers = [
         ("enum", [f"{__name__}:Phase", 2], Phase.LATE),
         ("object", [f"{__name__}:Box", {"content": 1}], Box(1)),
@@ -398,7 +398,7 @@ def test_the_encodings_of_earlier_releases_are_read():
         ("dtype", "int8", torch.int8),
     ]
     for kind, saved, value in optimizers:
-        state = upgrade_optimizer({"packed": kind, "value": saved})
+        state = translate_optimizer({"state": {"packed": kind, "value": saved}})["state"]
         assert describe(ValueCodec().decode(state)) == describe(value)
 
 
@@ -406,7 +406,7 @@ def test_a_released_part_that_is_now_a_scheduler_loads_whole():
     scheduler = Rate(seen=set(), table=np.zeros(2))
     array = {"shoal.packed": "array", "tensor": torch.ones(2).double()}
     state = {"seen": {"shoal.value": PICKLED}, "table": {"shoal.value": array}}
-    SchedulerState(scheduler).load_state_dict(state)
+    SchedulerState(scheduler).load_state_dict(translate_part("", state))
     assert scheduler.seen == {1} and scheduler.table.tolist() == [1, 1]
 
 

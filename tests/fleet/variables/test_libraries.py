@@ -94,13 +94,3 @@ def test_a_project_beside_installed_packages_is_the_scripts_own(tmp_path, monkey
     finally:
         del sys.modules["own_project"]
     assert {"own_project.calls", "model._hook", "model._function"} <= set(reported(caplog))
-
-
-def test_the_option_still_carries_the_globals_of_a_package_outside_site_packages(library, tmp_path):
-    for steps in (2, 4):
-        library.calls = 0
-        model, _, fleet = start(
-            library.Layer, run_dir=tmp_path / "run", carry_variables=True, resume=steps > 2
-        )
-        run_steps(fleet, model, model.enable, steps)
-    assert library.calls == (2 if "site-packages" in library.__file__ else 4)

@@ -1,4 +1,4 @@
-"""The script's own variables: each is carried or reported, and ordinary ones cause no warning."""
+"""The script's own variables: each is reported, and ordinary ones cause no warning."""
 
 import argparse
 import collections
@@ -25,8 +25,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
 from shoal.errors import UsageError
-from tests.printed import list_warnings
-from tests.support.threads import ThreadScript, run_workers
+from tests.support.threads import run_workers
 
 X = torch.arange(8.0)[:, None] / 8
 best_score = math.inf
@@ -158,105 +157,6 @@ def test_what_only_another_rank_changes_is_reported(caplog):
 
     run_workers(2, worker)
     assert reported(caplog) == ["stopper.calls"]
-
-
-def test_the_option_carries_them_through_a_resume_and_lists_them(tmp_path, caplog):
-    options = {"run_dir": tmp_path, "carry_variables": True}
-    train_with_state(stop=6, **options)
-    torch.testing.assert_close(train_with_state(resume=True, **options), train_with_state())
-    assert not reported(caplog)
-    assert re.search("adds to the run's state: .*stopper.calls", caplog.text)
-
-
-@pytest.mark.parametrize(
-    "script", [ThreadScript(joins={1: 5}), ThreadScript(kills={0: 3}, joins={2: 5})]
-)
-@pytest.mark.fast_cases(1)
-def test_the_option_carries_them_to_a_joiner(script, caplog):
-    workers = 2 + len(script.kills)
-    results = run_workers(
-        workers, lambda world: train_with_state(world, carry_variables=True), script
-    )
-    torch.testing.assert_close(results[-1], train_with_state())
-    assert "differs" not in caplog.text
-
-
-def test_a_large_variable_that_differs_between_workers_is_named(caplog):
-    def worker(world):
-        model, _, fleet = start(world=world, carry_variables=True)
-        small, large = torch.zeros(8), torch.zeros(200, 200)
-        run_steps(fleet, model, lambda: (small.add_(fleet.rank + 1), large.add_(fleet.rank + 1)))
-
-    run_workers(2, worker)
-    assert "fleet.register('large', large, per_rank=True)" in caplog.text
-    assert not [text for text in caplog.messages if "small" in text and "differs" in text]
-
-
-def test_a_variable_that_grows_large_after_it_has_differed_is_named(caplog):
-    def worker(world):
-        model, _, fleet = start(world=world, carry_variables=True)
-        bank = []
-        run_steps(fleet, model, lambda: bank.append(torch.full((5000,), float(fleet.rank))), 6)
-
-    run_workers(2, worker)
-    assert "fleet.register('bank', bank, per_rank=True)" in caplog.text
-
-
-class CachingImages(torch.utils.data.Dataset):
-    """Keeps the images that this worker has read, and their sizes in a second list."""
-
-    def __init__(self):
-        self.images = [None] * 8
-        self.sizes = [None] * 8
-
-    def __len__(self):
-        return 8
-
-    def __getitem__(self, index):
-        if self.images[index] is None:
-            self.images[index] = torch.full((200, 200), float(index))
-            self.sizes[index] = 200
-        return self.images[index][0, :1] / self.sizes[index]
-
-
-@pytest.mark.slow
-@pytest.mark.release_check
-def test_a_data_sets_cache_and_its_index_come_from_the_same_worker(tmp_path):
-    def train(world, steps, **options):
-        model, _, fleet = start(world=world, carry_variables=True, **options)
-        images = CachingImages()
-        run_steps(fleet, model, lambda: None, steps, data=images)
-        assert [each is None for each in images.images] == [each is None for each in images.sizes]
-        return model.state_dict()
-
-    run_workers(2, lambda world: train(world, 3, run_dir=tmp_path))
-    resumed = run_workers(2, lambda world: train(world, 8, run_dir=tmp_path, resume=True))
-    torch.testing.assert_close(resumed, run_workers(2, lambda world: train(world, 8)))
-
-
-@pytest.mark.slow
-def test_each_rank_resumes_with_its_own_small_variables(tmp_path):
-    def train(world, stop, **options):
-        model, _, fleet = start(world=world, carry_variables=True, **options)
-        noise = random.Random(world.number)
-        best = 0.0
-        draws = []
-        with fleet:
-            for epoch in fleet.epochs(4):
-                for x in fleet.batches(X[:4], local_batch=1):
-                    fleet.backward(model(x).mean())
-                    if fleet.step():
-                        draws.append(noise.random())
-                    if fleet.step_count == stop:
-                        fleet.stop()
-                if fleet.rank == 0 and epoch == 1:
-                    best = 0.9
-        return best, draws
-
-    run_workers(2, lambda world: train(world, 5, run_dir=tmp_path))
-    resumed = run_workers(2, lambda world: train(world, 0, run_dir=tmp_path, resume=True))
-    assert resumed == run_workers(2, lambda world: train(world, 0))
-    assert [best for best, _ in resumed] == [0.9, 0.0]
 
 
 @pytest.mark.parametrize("is_copy", [False, True])
@@ -510,16 +410,12 @@ def test_what_a_registered_objects_state_dict_omits_is_reported(tmp_path, caplog
     assert 'fleet.register("mixer.generator", mixer.generator, per_rank="auto")' in caplog.text
 
 
-@pytest.mark.parametrize("carries", [False, True])
-def test_a_state_dict_may_hold_arrays_and_deques(carries, tmp_path, caplog):
-    options = {"run_dir": tmp_path, "carry_variables": carries}
+def test_a_state_dict_may_hold_arrays_and_deques(tmp_path):
+    options = {"run_dir": tmp_path}
     train_mixer(3, **options)
     resumed, expected = train_mixer(4, resume=True, **options), train_mixer(4)
     assert resumed.mean.tolist() == [2, 2]
     assert (resumed.window, resumed.window.maxlen) == (expected.window, 2)
-    if carries:
-        assert "adds to the run's state: mixer." in caplog.text
-        assert resumed.update() == expected.update()
 
 
 @pytest.mark.parametrize("per_rank", [False, True])
@@ -555,7 +451,7 @@ def test_the_advice_for_objects_in_a_container_works(tmp_path, caplog):
 
 
 def test_looking_keeps_no_tensor_alive(tmp_path):
-    model, _, fleet = start(run_dir=tmp_path, carry_variables=True)
+    model, _, fleet = start(run_dir=tmp_path)
     large = torch.zeros(200, 200)
     with fleet:
         for x in fleet.steps(X, local_batch=2, max_steps=4):
@@ -600,11 +496,10 @@ def train_module(kind, steps, **options):
     return model.steps, model.weight
 
 
-@pytest.mark.parametrize("kind", [Annealed, Centered])
-def test_a_modules_attributes_survive_a_resume(kind, tmp_path, caplog):
-    options = {"run_dir": tmp_path, "carry_variables": kind is Centered}
-    train_module(kind, 3, **options)
-    torch.testing.assert_close(train_module(kind, 6, resume=True, **options), train_module(kind, 6))
+def test_a_modules_attributes_survive_a_resume(tmp_path, caplog):
+    train_module(Annealed, 3, run_dir=tmp_path)
+    resumed = train_module(Annealed, 6, resume=True, run_dir=tmp_path)
+    torch.testing.assert_close(resumed, train_module(Annealed, 6))
     assert not reported(caplog)
 
 
@@ -667,55 +562,6 @@ def test_an_unregistered_scheduler_is_found_or_reported(holder, tmp_path, caplog
         assert not warnings_of(caplog)
 
 
-class HalvingScheduler:
-    def __init__(self, optimizer):
-        self.optimizer = optimizer
-        self.steps = 0
-
-    def step(self):
-        self.steps += 1
-        self.optimizer.param_groups[0]["lr"] = 0.5**self.steps
-
-
-class BestKeeper:
-    def __init__(self):
-        self.weight = torch.zeros(1, 1)
-
-    def keep(self, model):
-        self.weight = model.weight.detach().clone()
-
-
-def test_the_option_leaves_out_only_a_clock_and_what_is_carried_anyway(tmp_path, caplog):
-    def train(stop, **options):
-        model, optimizer, fleet = start(carry_variables=True, **options)
-        deep = [[[[[[HalvingScheduler(optimizer)]]]]]]
-        state = {"steps": 0, "in_epoch": 0}
-        keeper = BestKeeper()
-        saved_at = time.time()
-        with fleet:
-            for _ in fleet.epochs(2):
-                state["in_epoch"] = 0
-                for x in fleet.batches(X, local_batch=2):
-                    fleet.backward(model(x).mean())
-                    fleet.step()
-                    deep[0][0][0][0][0][0].step()
-                    state["steps"] += 1
-                    if fleet.step_count == 1:
-                        keeper.keep(model)
-                    if time.time() >= saved_at:
-                        saved_at = time.time()
-                    if fleet.step_count == stop:
-                        fleet.stop()
-        return state["steps"], keeper.weight, fleet.lr
-
-    train(3, run_dir=tmp_path)
-    torch.testing.assert_close(train(0, run_dir=tmp_path, resume=True), train(0))
-    assert (
-        "cannot carry saved_at, which is or holds a reading of this machine's clock" in caplog.text
-    )
-    assert "deep" not in caplog.text
-
-
 def train_one_epoch(model, optimizer, fleet, stop):
     pending = 0
     total = 0.0
@@ -746,82 +592,9 @@ def train_with_own_count(world=None, stop=None, **options):
     return model.state_dict()
 
 
-@pytest.mark.parametrize("stop", [10, 13])
-@pytest.mark.fast_cases(1)
-def test_the_option_carries_a_count_that_each_epoch_starts_again(stop, tmp_path, caplog):
-    options = {"run_dir": tmp_path, "carry_variables": True}
-    train_with_own_count(stop=stop, **options)
-    torch.testing.assert_close(train_with_own_count(resume=True, **options), train_with_own_count())
-    assert {text.partition(":")[0] for text in list_warnings(caplog)} == {
-        "carry_variables=True adds to the run's state"
-    }
-
-
-def test_a_joiner_gets_a_count_that_each_epoch_starts_again():
-    def worker(world):
-        return train_with_own_count(world, carry_variables=True)
-
-    first, joiner = run_workers(2, worker, ThreadScript(joins={1: 2}))
-    torch.testing.assert_close(joiner, first)
-
-
 def test_a_count_that_each_epoch_starts_again_is_only_noted(tmp_path, caplog, caveats):
     train_with_own_count(run_dir=tmp_path)
     assert noted(caveats) == ["pending", "total"] and not reported(caplog)
-
-
-def test_a_failed_step_restores_what_changes_before_the_backward_pass():
-    def worker(world):
-        model, _, fleet = start(world=world, carry_variables=True)
-        norm = nn.BatchNorm1d(1, affine=False)
-        total = torch.zeros(2)
-        steps = 0
-        history = []
-        with fleet:
-            for x in fleet.steps(X, local_batch=1, max_steps=6):
-                steps += 1
-                history.append(steps)
-                total = total + 1
-                norm(X)
-                fleet.backward(model(x).mean() * steps * total[0])
-                fleet.step()
-        return steps, total.tolist(), int(norm.num_batches_tracked), len(history)
-
-    assert run_workers(3, worker, ThreadScript(kills={0: 3}))[1] == (6, [6, 6], 6, 6)
-
-
-def test_a_plain_loops_failed_step_restores_what_its_forward_pass_has_changed():
-    def worker(world):
-        model, optimizer, fleet = start(world=world, carry_variables=True)
-        criterion = Criterion()
-        with fleet:
-            for x in fleet.steps(X, local_batch=1, max_steps=6):
-                criterion.centre = criterion.centre + 1
-                (model(x) - criterion.centre).mean().backward()
-                optimizer.step()
-                optimizer.zero_grad()
-        return float(criterion.centre)
-
-    assert run_workers(3, worker, ThreadScript(kills={0: 3}))[1] == 6
-
-
-@pytest.mark.slow
-def test_undoing_a_step_spares_the_loops_own_variables_until_the_body_has_ended():
-    def worker(world):
-        model, _, fleet = start(world=world, carry_variables=True)
-        epoch = x = loss = None
-        seen = []
-        with fleet:
-            for epoch in fleet.epochs(2):
-                for x in fleet.batches(X, local_batch=1):
-                    loss = model(x).mean()
-                    fleet.backward(loss)
-                    fleet.step()
-                    seen.append(epoch + 0 * int(loss.item() + x.sum()))
-        return seen
-
-    for at in (1, 3):
-        assert run_workers(3, worker, ThreadScript(kills={0: at}))[1] == [0] * 4 + [1] * 4
 
 
 # Each place is a function that returns what the script keeps, a function that advances it, and one that
@@ -940,23 +713,17 @@ def train_place(place, steps, **options):
 
 @pytest.mark.parametrize("name", PLACES)
 @pytest.mark.fast_cases(1)
-def test_each_place_is_reported_and_carried(name, tmp_path, caplog):
-    expected = train_place(PLACES[name], 6, run_dir=tmp_path / "plain")
+def test_each_place_is_reported(name, tmp_path, caplog):
+    train_place(PLACES[name], 6, run_dir=tmp_path)
     assert reported(caplog) == [name.partition(" ")[0]]
-    options = {"run_dir": tmp_path / "carried", "carry_variables": True}
-    train_place(PLACES[name], 3, **options)
-    assert train_place(PLACES[name], 6, resume=True, **options) == expected
-    assert "cannot carry" not in caplog.text
 
 
 @pytest.mark.parametrize("name", ITERATORS)
 @pytest.mark.fast_cases(1)
-def test_an_iterator_that_cannot_be_carried_is_named(name, tmp_path, caplog):
+def test_an_iterator_is_named(name, tmp_path, caplog):
     place = ITERATORS[name], next, id
     train_place(place, 3, run_dir=tmp_path / "plain")
     assert reported(caplog) == ["kept"]
-    train_place(place, 3, run_dir=tmp_path / "carried", carry_variables=True)
-    assert "cannot carry kept, which is or holds an iterator" in caplog.text
 
 
 def test_a_global_of_a_module_that_no_variable_refers_to_is_found(tmp_path, caplog):
@@ -970,9 +737,6 @@ def test_a_global_of_a_module_that_no_variable_refers_to_is_found(tmp_path, capl
 
     try:
         train(3, run_dir=tmp_path / "plain")
-        options = {"run_dir": tmp_path / "carried", "carry_variables": True}
-        train(3, **options)
-        assert train(6, resume=True, **options) == 6
     finally:
         del sys.modules["helper"]
     assert reported(caplog) == ["helper.global_step"]
@@ -1016,9 +780,8 @@ class HostileList(list):
     __len__ = __iter__ = __getitem__ = __eq__ = Hostile.fail
 
 
-@pytest.mark.parametrize("carries", [False, True])
-def test_the_search_runs_none_of_the_scripts_code(carries, tmp_path, caplog):
-    model, _, fleet = start(run_dir=tmp_path, carry_variables=carries)
+def test_the_search_runs_none_of_the_scripts_code(tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path)
     holder = types.SimpleNamespace(items=HostileList([Hostile()]), last=Hostile())
 
     def change():
@@ -1192,60 +955,3 @@ def test_the_lines_of_the_message_carry_the_state(tmp_path, caplog):
     train(3, lines, run_dir=tmp_path / "second")
     torch.testing.assert_close(train(6, lines, run_dir=tmp_path / "second", resume=True), expected)
     assert not warnings_of(caplog)
-
-
-class CachingAverage:
-    """Lists its tensors and the model's at the first update, which may also create its module."""
-
-    def __init__(self, model):
-        self.module = model and copy.deepcopy(model)
-        self.lists = None
-
-    @torch.no_grad()
-    def update(self, model):
-        self.module = self.module or copy.deepcopy(model)
-        self.lists = self.lists or [list(m.state_dict().values()) for m in (self.module, model)]
-        torch._foreach_lerp_(*self.lists, 0.5)
-
-
-@pytest.mark.parametrize("kind", ["built", "lazy", "registered"])
-@pytest.mark.fast_cases(1)
-def test_the_option_keeps_aliases(kind, tmp_path, caplog):
-    def train(steps, **options):
-        model, _, fleet = start(carry_variables=True, **options)
-        average = CachingAverage(None if kind == "lazy" else model)
-        if kind == "registered":
-            fleet.register("average", average.module)
-        names = types.SimpleNamespace(first=None, second=None)
-
-        def change():
-            average.update(model)
-            if names.first is None:
-                names.first = names.second = []
-            names.first.append(1)
-
-        run_steps(fleet, model, change, steps)
-        return average.module.state_dict(), names.second
-
-    train(3, run_dir=tmp_path)
-    torch.testing.assert_close(train(6, run_dir=tmp_path, resume=True), train(6))
-    assert "cannot carry" not in caplog.text
-
-
-def test_a_second_loop_and_its_own_variables_are_carried(tmp_path, caplog):
-    def train(stop, **options):
-        model, _, fleet = start(carry_variables=True, **options)
-        first = 0
-        with fleet:
-            for x in fleet.steps(X, local_batch=2, max_steps=2):
-                fleet.backward(model(x).mean())
-                first += fleet.step()
-            second = 0
-            for x in fleet.steps(X, local_batch=2, max_steps=stop):
-                fleet.backward(model(x).mean())
-                second += fleet.step()
-        return first, second
-
-    train(5, run_dir=tmp_path)
-    assert train(7, run_dir=tmp_path, resume=True) == (2, 5)
-    assert "lacks" not in caplog.text

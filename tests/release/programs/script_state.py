@@ -98,6 +98,7 @@ def stop_when_recording(batches):
 
 
 def carried():
+    """Its run was stored with ``carry_variables=True``, like those of the plain loop and of Accelerate."""
     global global_step
     model = Regression()
     optimizer = build_optimizer(model)
@@ -106,7 +107,7 @@ def carried():
     generator = torch.Generator().manual_seed(3)
     history = []
     damping = 1.0
-    fleet = shoal.init(model, optimizer, carry_variables=True)
+    fleet = shoal.init(model, optimizer)
     for _ in fleet.epochs(3):
         in_epoch = 0
         for batch in fleet.batches(DATA, local_batch=4):
@@ -194,7 +195,7 @@ def carried_plain_loop():
     optimizer = build_optimizer(model)
     loader = DataLoader(DATA, 4, shuffle=True)
     updates = 0
-    fleet = shoal.init(model, optimizer, carry_variables=True)
+    fleet = shoal.init(model, optimizer)
     for _ in fleet.epochs(3):
         pending = 0
         for batch in fleet.batches(loader):
@@ -307,9 +308,7 @@ def transformers():
 def accelerate():
     from shoal.integrations.accelerate import Accelerator
 
-    accelerator = Accelerator(
-        cpu=True, gradient_accumulation_steps=2, shoal={"carry_variables": True}
-    )
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
     model = Regression()
     optimizer = build_optimizer(model)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)

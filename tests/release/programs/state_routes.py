@@ -230,9 +230,9 @@ def optimizer_state():
 
 
 def carried():
-    """Nothing is registered."""
+    """Nothing is registered. Its runs were stored with ``carry_variables=True``."""
     global updates, best
-    model, _, fleet = start(carry_variables=True)
+    model, _, fleet = start()
     shared = Values(0, NOT_CARRIED, untyped=())
     # Only small values are kept for each rank.
     own = Values(10 + fleet.rank, {"large array", *NOT_CARRIED}, untyped=())

@@ -40,7 +40,6 @@ class Machine:
     Attributes:
         system: ``sys.platform``.
         versions: Versions of shoal and torch. None if not installed.
-        torchft_error: Unused. Released code may pass it.
         cores: CPUs available to this process, respecting cgroup quotas.
         threads: torch's threads per process.
         bind_error: The error from listening on loopback, if any.
@@ -54,7 +53,6 @@ class Machine:
     python: str
     system: str
     versions: Mapping[str, str | None]
-    torchft_error: str = ""
     missing_torch_names: tuple[str, ...] = ()
     cores: int
     threads: int

@@ -99,7 +99,7 @@ class DataCheck:
     def verify(
         self,
         take: Callable[[], Fingerprint | None],
-        match_legacy: Callable[[], bool | None],
+        match_migrated: Callable[[], bool | None],
         *,
         dataset: object,
         resumed: bool,
@@ -107,7 +107,7 @@ class DataCheck:
         """Raise UsageError if this worker has joined or resumed a run that has other data."""
         self._update(take)
         if self._latest is not None and not self._is_verified and self._progress.step:
-            self._compare(self._latest, match_legacy, dataset=dataset, resumed=resumed)
+            self._compare(self._latest, match_migrated, dataset=dataset, resumed=resumed)
         self._is_verified = True
         self._record()
 
@@ -149,11 +149,12 @@ class DataCheck:
             if earlier.epoch < latest.epoch and latest.find_difference(earlier):
                 progress.sets_differ = True
         progress.fingerprint = self.own
+        progress.migrated_fingerprint = []
 
     def _compare(
         self,
         own: Fingerprint,
-        match_legacy: Callable[[], bool | None],
+        match_migrated: Callable[[], bool | None],
         *,
         dataset: object,
         resumed: bool,
@@ -166,7 +167,7 @@ class DataCheck:
             has_values = bool(run.samples and own.samples)
             is_earlier = run.epoch != own.epoch
         else:
-            matches = match_legacy()
+            matches = match_migrated()
             difference = "it has other values" if matches is False else None
             has_values = matches is not None
             is_earlier = not progress.offset

@@ -134,7 +134,7 @@ class BatchSource:
             )
         self.check.verify(
             self._fingerprint,
-            self.reader.match_legacy_fingerprint,
+            self.reader.match_migrated_fingerprint,
             dataset=self.reader.settings.dataset,
             resumed=resumed,
         )

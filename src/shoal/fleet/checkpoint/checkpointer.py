@@ -71,7 +71,6 @@ from shoal.fleet.checkpoint.interval import (
 )
 from shoal.fleet.checkpoint.resharding import Layout, read_state
 from shoal.fleet.state.finite import is_finite
-from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.staging import LARGE_STATE_BYTES, CpuThrottle, free_disk_bytes
 
 logger = logging.getLogger(__name__)
@@ -469,10 +468,7 @@ def _is_up_to_date(path: Path, tree: Mapping[str, Any]) -> bool:
 
 
 def count_completed_epochs(tree: Mapping[str, Any]) -> int:
-    progress = TrainingProgress()
-    if "progress" in tree:
-        progress.load_state_dict(dict(tree["progress"]))
-    return progress.completed_epochs
+    return tree["progress"]["bodies"] if "progress" in tree else 0
 
 
 def check_finite(tree: Mapping[str, Any]) -> None:

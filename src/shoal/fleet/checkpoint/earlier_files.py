@@ -163,9 +163,9 @@ def _continue_file(saved: SavedFiles, bucket: WorkerBucket, key: str) -> None:
     elif "path" in labels:
         path = Path(os.path.realpath(saved.start_dir / unquote(labels["path"])))
     else:
-        return  # An earlier release has stored it without its place.
+        return  # Nothing says where it belongs.
     stamp, written = read_stamp(path), (stored.size_bytes, _read_time_ns(stored, labels))
-    if (is_own and stamp is not None) or saved.is_hidden(path):  # Release 0.8 stored hidden files.
+    if (is_own and stamp is not None) or saved.is_hidden(path):
         return
     if labels.get("origin") == "setup" and stamp is not None and stamp[0] == written[0]:
         if saved.has_written(path):

@@ -18,8 +18,8 @@ from shoal._support.dtensors import is_sharded, pack, unpack
 from shoal._support.trees import list_children, map_children, walk
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.dcp_files import StoredTensor
+from shoal.fleet.checkpoint.migration import migrate_checkpoint
 from shoal.fleet.state.codec import is_marked, remove_mark
-from shoal.migrate.states import migrate_state
 
 _log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ def read_state(states: Sequence[dict[str, Any]], layout: Layout) -> dict[str, An
     def read(value: Any, own: Any) -> Any:
         return _read_tensor(value, own, layout) if isinstance(value, StoredTensor) else value
 
-    return migrate_state(_map_beside(read, state, layout.live))
+    return migrate_checkpoint(_map_beside(read, state, layout.live))
 
 
 def split_like(state: Any, live: Any, layout: Layout) -> Any:
@@ -154,7 +154,7 @@ def _read_moments(optimizer: Mapping[str, Any], layout: Layout, *, was_sharded: 
 
     numbers = [number for group in optimizer["param_groups"] for number in group["params"]]
     names = [name for group in optimizer.get("parameter_names", ()) for name in group]
-    # The first release stored no names.
+    # Without names, the optimizer has the model's order.
     named = dict(zip(numbers, names or layout.parameters, strict=False))
     moments = dict(optimizer["state"])
     for number in moments.keys() & named.keys():

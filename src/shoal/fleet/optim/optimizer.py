@@ -26,7 +26,6 @@ from shoal.fleet.optim.rates import LearningRates, write_rate
 from shoal.fleet.state import side_effects
 from shoal.fleet.state.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
 from shoal.fleet.state.codec import ValueCodec, is_plain
-from shoal.fleet.state.released_values import upgrade_optimizer
 from shoal.scaling.base import optimizer_kind
 
 OPTIMIZER_HOOKS = Patch(
@@ -215,7 +214,7 @@ class ManagedOptimizer:
     def _load_layer_states(self, states: Mapping[int, Any]) -> None:
         for number, layer in enumerate(self._layers):
             if number in states:
-                by_index = self._codec.decode(upgrade_optimizer(states[number]))
+                by_index = self._codec.decode(states[number])
                 for parameter in self._parameters:
                     layer.state.pop(parameter, None)
                 layer.state.update({self._parameters[i]: value for i, value in by_index.items()})
@@ -285,8 +284,8 @@ class ManagedOptimizer:
         optimizer = self._optimizer
         own_keys = (_ATTRIBUTES, _TENSORS, _REMOVED, _LAYER_STATES)
         entries = {k: v for k, v in saved.items() if k not in own_keys}
-        state = self._codec.decode(upgrade_optimizer(entries))
-        groups, names = state["param_groups"], state.pop(_NAMES, [])
+        state = self._codec.decode(entries)
+        groups, names = state["param_groups"], state.pop(_NAMES)
         for indices in missing:
             number = len(optimizer.param_groups)
             parameters: list[Any] = [self._parameters[i] for i in indices]

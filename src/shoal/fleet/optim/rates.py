@@ -272,9 +272,6 @@ class LearningRates:
         ratios = [
             new / old if old else 1.0 for new, old in zip(self.base, state["base"], strict=False)
         ]
-        if "now" not in state:  # an older checkpoint
-            self.restore({"is_user_owned": False})
-            return
         state = self._rescale(state, ratios)
         self._loaded, self._after_batches = state["now"], state["in_loop"]
         self._rewind_to = None if self.place is ScriptPlace.IN_STEP else state["in_loop"]
@@ -322,14 +319,14 @@ class LearningRates:
     def restore(self, state: Mapping[str, Any]) -> list[str]:
         """Load a result of :meth:`capture`, and return the names of the schedulers that are missing."""
         groups = self._optimizer.param_groups
-        for group, saved in zip(groups, state.get("groups", []), strict=False):
+        for group, saved in zip(groups, state["groups"], strict=False):
             for key, value in saved.items():
                 if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
                     group[key].copy_(value)
                 else:
                     group[key] = copy.deepcopy(value)
         if self.pace is not None:
-            self.pace.load_state_dict(state.get("pace"))
+            self.pace.load_state_dict(state["pace"])
         if not state["is_user_owned"]:
             self._shown[: len(self.base)] = map(_read, groups)
             if self.is_user_owned or "initial_lr" in groups[0]:

@@ -19,8 +19,8 @@ class FirstStep:
     """The size of a run's first step.
 
     Attributes:
-        is_assumed: The run began with 0.5 or earlier, whose checkpoints have only their own workers. Those
-            stand for the first step's, and ``global_batch`` is None until the next step.
+        is_assumed: The run has not stored that size. The workers of a checkpoint stand for the first step's,
+            and ``global_batch`` is None until the next step.
         planned_batch: The batch that it would have had, if some of the planned workers were missing.
     """
 
@@ -123,7 +123,7 @@ class RateScaling:
         """Prepare an attempt. If the first one fails, the next may have another batch."""
         if self.takes_first_batch and self.is_first_step_assumed:
             raise UsageError(
-                "This run began with shoal 0.5 or earlier, whose checkpoints lack the first step's batch. "
+                "This run's checkpoints lack the first step's batch. "
                 "Give the global batch that the script's rate is tuned for, as in --scaling auto:BATCH."
             )
         if self._step_reference is None:
@@ -168,20 +168,13 @@ class RateScaling:
             "reference": self._reference and asdict(self._reference),
         }
 
-    def load_state_dict(self, saved: Mapping[str, Any], *, workers: int, from_peer: bool) -> None:
-        """Load a state. A rule other than the saved one starts at its target.
-
-        Args:
-            workers: those of the saved step, which stand for the first step's if that is not stored.
-        """
-        if "first_step" in saved:
-            self.first_step = saved["first_step"] and FirstStep(**saved["first_step"])
-        elif workers:
-            self.first_step = FirstStep(workers, None, is_assumed=True)
-        self.has_reported_change = saved.get("has_reported_change", False)
+    def load_state_dict(self, saved: Mapping[str, Any], *, from_peer: bool) -> None:
+        """Load a state. A rule other than the saved one starts at its target."""
+        self.first_step = saved["first_step"] and FirstStep(**saved["first_step"])
+        self.has_reported_change = saved["has_reported_change"]
         if from_peer:
             self.setup_workers = saved["setup_workers"]
-        if self.is_default and not saved.get("is_default"):
+        if self.is_default and not saved["is_default"]:
             self.drop_default()
         self._step_reference = None
         self._reference = None

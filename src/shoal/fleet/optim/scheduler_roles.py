@@ -72,9 +72,7 @@ def _classify(obj: Any) -> SchedulerRole:
     if has_module and any(is_instance(each, "shoal.fleet.fleet", "Fleet") for each in held):
         return SchedulerRole.NONE
     # With a module it may be a trainer, whose numbers, such as its rank, must stay this worker's.
-    # Releases up to 0.5 told the two apart by name, and scripts that rely on that keep working.
-    was_carried = any("Scheduler" in base.__name__ for base in type(obj).__mro__)
-    otherwise = SchedulerRole.NONE if has_module and not was_carried else SchedulerRole.POSSIBLE
+    otherwise = SchedulerRole.NONE if has_module else SchedulerRole.POSSIBLE
     if not hasattr(obj, "state_dict"):
         return otherwise if has_module else SchedulerRole.SCHEDULER
     # One worker may search alone, and gathering a sharded state needs all.

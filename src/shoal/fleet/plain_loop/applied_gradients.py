@@ -85,8 +85,8 @@ class AppliedGradients:
 
     def load(self, state: Mapping[str, Any]) -> None:
         load_gradients(self._parameters, state["gradients"])
-        self._use = _Use(state.get("gradient_use", _Use.UNKNOWN))
+        self._use = _Use(state["gradient_use"])
         self._observed_step = -1
-        for i in state.get("omitted", ()):
+        for i in state["omitted"]:
             self._parameters[i].grad = torch.zeros_like(self._parameters[i])
             self._use = _Use.OMITTED

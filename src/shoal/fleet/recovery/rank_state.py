@@ -17,15 +17,14 @@ In ``fleet.updates``, such state is the position in the data, which must advance
 without a vote, so a worker also publishes before it sends its gradients, under the stamp that the commit would
 have. That record counts only if the run has made that step.
 
-An Accelerator's state and carried variables do not say which of their values belong to a rank. Such a part is
-shared, and also published here. Records from the same place in the run are compared, and a key in which any
+An Accelerator's state and a part with ``per_rank="auto"`` do not say which values belong to a rank. Such a part
+is shared, and also published here. Records from the same place in the run are compared, and a key in which any
 two ranks have differed belongs to the rank from then on.
 """
 
 from __future__ import annotations
 
 import enum
-import json
 import logging
 import math
 from collections.abc import Iterable, Mapping
@@ -35,7 +34,6 @@ from typing import Any
 
 import torch
 
-from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal._support.trees import read_bytes
 from shoal.distributed.base import Membership, World
@@ -47,19 +45,13 @@ from shoal.distributed.rank_store import (
     Stamp,
     take_records,
 )
-from shoal.distributed.transfer.serialization import (
-    allocate_tensors,
-    flatten_state,
-    unflatten_state,
-)
 from shoal.fleet.recovery.rollback import Rollback
 from shoal.fleet.recovery.worker_state import WorkerState
 from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
+from shoal.fleet.state.records import RANKS, decode_state, encode_state
 
 _log = logging.getLogger(__name__)
 
-RANKS = "shoal.ranks"
-"""The name of the part that holds every rank's last known state."""
 UNKNOWN = "shoal.unknown"
 """The value of a key that a rank has not computed for this record. It is neither compared nor loaded."""
 # A peer may wait outside shoal, for example for the checkpoint's file. It then adds an older record.
@@ -75,22 +67,6 @@ class Place(enum.IntEnum):
     BATCHES_END = BATCHES_END
     AFTER_BATCHES = 3
     COLLECTIVE = 4
-
-
-def encode_state(state: Any) -> bytes:
-    """Serialize without the block checksums of a transfer, which cost more than a small state."""
-    skeleton, tensors = flatten_state(state)
-    return b"".join([json.dumps(skeleton).encode(), b"\n", *map(read_bytes, tensors.values())])
-
-
-def decode_state(data: bytes) -> Any:
-    start = data.index(b"\n") + 1
-    skeleton = json.loads(data[:start])
-    tensors = allocate_tensors(skeleton)
-    for tensor in tensors.values():
-        read_bytes(tensor)[:] = data[start : start + tensor.nbytes]
-        start += tensor.nbytes
-    return dtensors.unpack(unflatten_state(skeleton, tensors))
 
 
 def _is_unknown(value: Any) -> bool:
@@ -171,6 +147,7 @@ class RankState:
 
     Attributes:
         held_rank: the rank whose state the parts hold.
+        unclaimed: those of that rank's states that have no part here yet.
         publishes_before_commits: whether :meth:`publish_before_commit` does anything.
         is_at_boundary: while the parts are saved, whether that is at a step's end or an epoch's start.
     """
@@ -194,8 +171,7 @@ class RankState:
         # This worker's record for a step that it has not committed.
         self._uncommitted: RankRecord | None = None
         self._wants_comparison = False
-        # Those of this rank's states that have no part here yet.
-        self._unclaimed: dict[str, Any] = {}
+        self.unclaimed: dict[str, Any] = {}
         self._last: RankRecord | None = None
         # The states that a survivor's parts could not load, and the step at which it took their rank.
         self._not_loaded: dict[str, Any] = {}
@@ -225,8 +201,8 @@ class RankState:
         is_comparable = self._is_in_lockstep and part.ownership is Ownership.RANK_IF_DIFFERENT
         if is_comparable or part.ownership is Ownership.RANK:
             self._own_parts.append(part)
-        if part.name in self._unclaimed:
-            part.load(self._unclaimed.pop(part.name))
+        if part.name in self.unclaimed:
+            part.load(self.unclaimed.pop(part.name))
 
     def _stamp(self, place: Place) -> Stamp:
         return Stamp(self._progress.commits, self._worker_state.executor.progress.step, place)
@@ -243,7 +219,7 @@ class RankState:
         if self._uncommitted is not None and self._uncommitted.stamp.step <= stamp.step:
             self._uncommitted = None
         can_publish = self._worker_state.is_training and not self._rollback.is_pending
-        if can_publish and self._membership is not None and (self._own_parts or self._unclaimed):
+        if can_publish and self._membership is not None and (self._own_parts or self.unclaimed):
             self._take_rank()
             # A step begins right after the last one has ended.
             if not (self._is_unchanged and kind == "train"):
@@ -289,7 +265,7 @@ class RankState:
             stamp=stamp,
             completed_epochs=progress.completed_epochs,
             comparable_as="/".join(map(str, place)) if is_comparable else "",
-            declared=encode_state(self._unclaimed | declared),
+            declared=encode_state(self.unclaimed | declared),
             compared=encode_state(compared),
         )
 
@@ -426,14 +402,14 @@ class RankState:
         self._is_unchanged = False
         record = self._table.records.get(rank)
         self._last = record and replace(record, comparable_as="")
-        self._unclaimed = {} if record is None else self._table.read(record)
-        if record is not None and self._unclaimed:
+        self.unclaimed = {} if record is None else self._table.read(record)
+        if record is not None and self.unclaimed:
             self._warn_if_old(record)
         self._not_loaded = {}
         self._taken_at_step = self._progress.step
         for part in self._worker_state.parts:
-            if part.name in self._unclaimed:
-                part.load(self._unclaimed.pop(part.name))
+            if part.name in self.unclaimed:
+                part.load(self.unclaimed.pop(part.name))
         if record is not None and earlier_rank is not None:
             self._check_loaded(record, earlier_rank)
 
@@ -496,6 +472,6 @@ class RankState:
         _log.warning(
             "The last copy of rank %d's own state (%s) %s. This worker continues from that copy.",
             record.rank,
-            ", ".join(sorted(self._unclaimed)),
+            ", ".join(sorted(self.unclaimed)),
             age,
         )

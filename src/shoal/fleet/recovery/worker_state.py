@@ -31,8 +31,7 @@ from shoal.fleet.state.model import ModelState, check_unchanged, rename_model_en
 from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
 from shoal.fleet.state.plain_values import InPlaceState
 from shoal.fleet.state.progress import EvaluationState, TrainingProgress
-from shoal.fleet.state.released_values import upgrade
-from shoal.fleet.state.scheduler_state import SchedulerState, accept_released
+from shoal.fleet.state.scheduler_state import SchedulerState, mark_complete
 from shoal.fleet.state.staging import Staging, unstage
 from shoal.fleet.state.weights import (
     WeightOverlay,
@@ -246,16 +245,14 @@ class WorkerState:
         if not has_scheduler_members(part.source):
             return part.encoded([model, *finder.handles], device)
         finder.ordinary[part.name] = part.source
-        return accept_released(part.encoded([*model.modules(), *finder.handles], device), part)
+        return mark_complete(part.encoded([*model.modules(), *finder.handles], device), part)
 
     def _split_on_load(self, part: Part) -> Part:
         """An unsharded run's tensors arrive whole if the part did not have them when they were read."""
         if (sharded := self.executor.sharded) is None:
             return part
         layout = Layout(sharded.shard, sharded.replica_size)
-        return replace(
-            part, load=lambda state: part.load(split_like(upgrade(state), part.save(), layout))
-        )
+        return replace(part, load=lambda state: part.load(split_like(state, part.save(), layout)))
 
     def _watch_attributes(self, part: Part) -> None:
         obj = part.source
@@ -409,9 +406,8 @@ class WorkerState:
         if self._early_state is not None:
             # The run's frozen parameters are restored only when training begins.
             early = self._early_state[0]
-            tree |= {
-                key: early[key] for key in ("initially_trainable", "trainable") if key in early
-            }
+            if early["trainable"] is not None:
+                tree |= {key: early[key] for key in ("initially_trainable", "trainable")}
         if self.announced_kind and self.before_step is not None:
             tree["before_step"] = self.before_step
         return self.base.omit(tree)
@@ -420,8 +416,13 @@ class WorkerState:
         """Load a peer's snapshot.
 
         Raises:
-            UsageError: It has another model, optimizer, seed, scaling rule or setting.
+            UsageError: It has another format, model, optimizer, seed, scaling rule or setting.
         """
+        if tree["format"] != FORMAT:
+            raise UsageError(
+                f"A peer's state has format {tree['format']}, and this worker's has format {FORMAT}. "
+                "Install the same version of shoal on all machines."
+            )
         self._load(tree, from_peer=True)
         before_step: Any = tree.get("before_step", self.before_step)
         self.before_step = before_step if self.progress.catch_up_due else None
@@ -589,7 +590,7 @@ class WorkerState:
         declared = [p for p in self.parts.list_shared(Origin.SCRIPT) if p.on_unequal is None]
         names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
         with self._keeping_own_buffers():
-            self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
+            self.load_changed_parts({k: v for k, v in state["extra"].items() if k in names})
             has_undone = self._model.undo_setup(self._put_own_frozen_buffers(state), versions)
         if has_undone:
             # A joiner repeats the set-up of the run's start. A resume may have been given new weights.
@@ -626,7 +627,7 @@ class WorkerState:
         is_initial = not state["progress"]["step"]
         # A new worker gets its rank's buffers later, if that rank has existed before.
         has_own_buffers = progress.commits >= 0 or is_initial
-        executor.buffers.start_copying(set(state.get("copied_buffers", ())))
+        executor.buffers.start_copying(set(state["copied_buffers"]))
         if has_own_buffers:
             state = self._put_own_frozen_buffers(state)
         with self._keeping_own_buffers(has_own=has_own_buffers), self.base.loading(state["model"]):
@@ -645,7 +646,7 @@ class WorkerState:
         except (ValueError, KeyError) as error:
             raise UsageError(f"The optimizer cannot load the run's state: {error}") from error
         progress.load_state_dict(state["progress"])
-        self.begun_epoch = state.get("begun_epoch", -1)
+        self.begun_epoch = state["begun_epoch"]
         executor.load(state, from_peer=from_peer)
         self._adopt_base_lrs(
             state, known_groups, from_peer=from_peer, has_resumed_itself=has_resumed_itself
@@ -659,24 +660,24 @@ class WorkerState:
             self._model.resume_trainable(state)
         elif progress.step:
             self._early_state = state, self._model.list_versions()
-        self._model.initially_nonfinite.update(state.get("initially_nonfinite", ()))
+        self._model.initially_nonfinite.update(state["initially_nonfinite"])
         executor.norm.save_baseline()
         executor.buffers.save_baseline()
         # Batch sizes may change between epochs, but within one all workers must agree.
         self._batching = state["batching"] if from_peer else None
         self._peers_batching = self._batching if progress.offset else None
-        self._healed_for = (str(state.get("coming", "")), progress.lineage)
-        self._fleet_resumed_at = progress.step if state.get("resumed") else -1
+        self._healed_for = (str(state["coming"]), progress.lineage)
+        self._fleet_resumed_at = progress.step if state["resumed"] else -1
         self.evaluation.load_state_dict(state["evaluation"])
         with self._keeping_own_buffers(has_own=has_own_buffers):
-            self.parts.load(_read_parts(state), are_initial=is_initial and self.begun_epoch < 0)
+            self.parts.load(state["extra"], are_initial=is_initial and self.begun_epoch < 0)
 
     def _match_wrappers(self, state: Any) -> Any:
         """Return the state with the names that its tensors and modules have in this worker's model."""
         names = WrapperNames(state["model"], self._model.module.state_dict())
         if not names:
             return state
-        attributes = rename_attributes(_read_parts(state)[_ATTRIBUTES], names.rename_module)
+        attributes = rename_attributes(state["extra"][_ATTRIBUTES], names.rename_module)
         return {
             **state,
             **rename_model_entries(state, names),
@@ -768,7 +769,7 @@ class WorkerState:
             rule = Unscaled()
         # A resume may end the default rule, as by holding the batch. A joiner must have its peers'.
         ends_default = not from_peer and rule == Unscaled()
-        takes_default = state["rule"].get("is_default") and (scaling.is_default or ends_default)
+        takes_default = state["rule"]["is_default"] and (scaling.is_default or ends_default)
         if not (scaling.is_imposed or takes_default):
             check_unchanged("scaling rule", rule.name, state["rule"]["name"])
             check_unchanged("scaling configuration", read_settings(rule), state["rule"]["settings"])
@@ -779,7 +780,7 @@ class WorkerState:
         managed.match_removals(state["optimizer"])
         count = len(state["optimizer"]["param_groups"])
         sizes = [len(group["params"]) for group in optimizer.param_groups]
-        missing = state.get("added_groups", [])[len(sizes) - count :] if len(sizes) < count else []
+        missing = state["added_groups"][len(sizes) - count :] if len(sizes) < count else []
         sizes = sizes[: max(count, managed.initial_groups)] + [len(group) for group in missing]
         own = managed.describe(sizes)
         check_unchanged("optimizer (kind and group sizes)", own, state["optimizer_kind"])
@@ -811,8 +812,8 @@ class WorkerState:
         if self.explains_rates(own, saved):
             return
         outcome = f"The run keeps {saved}."
-        rates = _read_parts(state)[_RATES].get("now", {})
-        is_written_by_loop = rates.get("is_user_owned") and not rates["schedulers"]
+        rates = state["extra"][_RATES]["now"]
+        is_written_by_loop = rates["is_user_owned"] and not rates["schedulers"]
         if is_written_by_loop:  # It may never have trained at its initial rate.
             latest = [float(group.get("lr") or 0) for group in rates["groups"]]
             outcome = f"The run continues with {latest}, until the script sets another."
@@ -824,15 +825,6 @@ class WorkerState:
                 own,
                 outcome,
             )
-
-
-def _read_parts(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the parts' states. Up to 0.4, the attributes and the rates had entries of their own."""
-    released = {
-        _ATTRIBUTES: state.get("attributes", {}),
-        _RATES: {**(state.get("rates") or {}), "base": state["base_lrs"]},
-    }
-    return {**released, **state["extra"]}
 
 
 def _select_groups(optimizer: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import functools
 import itertools
 import os
@@ -27,14 +26,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from shoal._support.patches import Patch
 from shoal._support.torch_internals import MODULE_TABLES
-
-VARIABLES = Patch(
-    "The script's variables, also those of its running functions, and its objects' attributes",
-    active="With `carry_variables=True`, at a join, a resume and a retried step",
-    purpose="Gives them the run's values.",
-)
 
 _LIBRARY_DIRECTORIES = tuple(
     f"{directory}{os.sep}" for directory in (Path(os.__file__).parent, Path(__file__).parents[2])
@@ -93,7 +85,8 @@ class ScriptStack:
             yield frame
             frame = frame.f_back
 
-    def _owns(self, namespace: Mapping[str, Any]) -> bool:
+    def owns(self, namespace: Mapping[str, Any]) -> bool:
+        """Whether a module with these globals is the script's own."""
         package = _name_module(namespace).partition(".")[0]
         file = str(namespace.get("__file__"))
         if package in _LIBRARY_PACKAGES or file.startswith(_LIBRARY_DIRECTORIES[1]):
@@ -106,7 +99,7 @@ class ScriptStack:
     def defines(self, kind: type) -> bool:
         """Whether a class is the script's own."""
         name = str(type.__dict__["__module__"].__get__(kind))
-        return self._owns(getattr(sys.modules.get(name), "__dict__", {"__name__": name}))
+        return self.owns(getattr(sys.modules.get(name), "__dict__", {"__name__": name}))
 
     def list_scopes(self) -> list[Scope]:
         """Return the scopes of the running functions, innermost first, and then of their modules."""
@@ -114,7 +107,7 @@ class ScriptStack:
         modules: dict[int, Scope] = {}
         for frame in self._list_frames():
             code, namespace, line = frame.f_code, frame.f_globals, frame.f_lineno or 0
-            if not self._owns(namespace):
+            if not self.owns(namespace):
                 continue
             if code.co_name == "<module>":
                 modules[id(namespace)] = Scope(code.co_filename, namespace, line=line)
@@ -141,14 +134,6 @@ class ScriptStack:
             view.clear()
         return variables
 
-    def assign(self, scope: Scope, name: str, value: object) -> None:
-        if scope.function is None:
-            scope.namespace[name] = value
-        elif (frame := self._find_frame(scope)) is not None:
-            frame.f_locals[name] = value
-            if _COPIES_LOCALS:
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-
     def list_values(self) -> list[Any]:
         """Return the values of all the script's variables."""
         return [value for scope in self.list_scopes() for value in self.read(scope).values()]
@@ -166,7 +151,7 @@ class ScriptStack:
             namespace = vars(modules[name]) if type(modules[name]) is ModuleType else {}
             if type(namespace.get("__file__")) is not str:
                 continue
-            if self._owns(namespace):
+            if self.owns(namespace):
                 found[name] = namespace
             else:
                 known.add(name)
@@ -223,7 +208,7 @@ class ScriptStack:
             tables = (attributes.get(name, {}) for name in MODULE_TABLES)
             return [*own, *(v for table in tables for v in table.values())]
         is_closed = issubclass(kind, Tensor) or kind.__module__.startswith("shoal.")
-        if is_closed or (issubclass(kind, ModuleType) and not self._owns(attributes)):
+        if is_closed or (issubclass(kind, ModuleType) and not self.owns(attributes)):
             return ()
         return [v for name, v in attributes.items() if name[:2] != "__"]
 

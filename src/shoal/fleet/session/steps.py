@@ -95,7 +95,7 @@ class StepTracker:
         self._executor.begin(plan)
 
     def _recall_first_batch(self) -> None:
-        """Up to 0.5, a checkpoint had only the number of workers."""
+        """An assumed first step has only its number of workers."""
         scaling = self._executor.scaling
         first = scaling.first_step
         if first and first.global_batch is None and self._epochs.source and not self.are_local:

@@ -11,7 +11,7 @@ place, and describes itself under ``"shoal.class"``, so that its tensors keep th
 
 A state travels in host memory, so a worker on a GPU *marks* each of the script's tensors as ``on_device`` or
 ``on_host``. The first kind returns to the loading worker's own GPU. A tensor without a mark comes from a CPU
-worker or an earlier release, and goes to the device of the tensor that it replaces. One more mark,
+worker, and goes to the device of the tensor that it replaces. One more mark,
 ``nn_parameter``, says that such a tensor is an ``nn.Parameter``.
 """
 
@@ -75,8 +75,8 @@ TYPE = "shoal.type"
 CLASS = "shoal.class"
 PICKLE = "shoal.pickle"
 """The key of a pickle's bytes, which can differ for equal values."""
-RESERVED_KEYS = frozenset({TYPE, CLASS, "shoal.packed", "shoal.value", "packed", "sparse_coo"})
-"""They mark the nodes of this or an earlier release, so a script's dict that has one is stored as pairs."""
+RESERVED_KEYS = frozenset({TYPE, CLASS})
+"""They mark the nodes, so a script's dict that has one is stored as pairs."""
 
 _KEYS = frozenset({str, int, bool})
 _CONTAINERS = (OrderedDict, defaultdict, dict, list, tuple, deque, set, frozenset)

@@ -11,7 +11,6 @@ from torch import nn
 
 from shoal.errors import UsageError
 from shoal.fleet.state.codec import Components, SetupRecord, ValueCodec
-from shoal.fleet.state.released_values import upgrade
 
 
 class FunctionState:
@@ -56,4 +55,4 @@ class FunctionState:
                 f"The run's state of {self._name!r} is that of a registered object, but the script now "
                 "passes save= and load=. Register the object, or choose another name."
             )
-        self.load(self._codec.decode(upgrade(state_dict["saved"]), self.save))
+        self.load(self._codec.decode(state_dict["saved"], self.save))

@@ -191,7 +191,7 @@ class LoaderState:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         position = _Position(**state_dict["position"])
-        if state_dict.get("is_split", False) != self._is_split and position.batches:
+        if state_dict["is_split"] != self._is_split and position.batches:
             self._warn(
                 "begins its pass again, because its position was saved under another batch policy."
             )

@@ -44,7 +44,7 @@ class MeterState:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._meter.load_state_dict({k: v for k, v in state_dict.items() if k != _SUMS})
         metrics = self._list_metrics()
-        for name, sums in state_dict.get(_SUMS, {}).items():  # Up to 0.4, none were stored.
+        for name, sums in state_dict.get(_SUMS, {}).items():  # A meter's own state_dict has none.
             _load_sums(metrics[name], sums)
 
 

@@ -73,7 +73,7 @@ class ModelState:
     def match(self, state: Mapping[str, Any]) -> None:
         """Give the model the masks and buffer shapes of a state, and raise UsageError if more differs."""
         # Masks that only the resumed script adds are a different model, and are reported below.
-        added = {*self._initially_pruned} - {*state.get("initially_pruned", ())}
+        added = {*self._initially_pruned} - {*state["initially_pruned"]}
         weights.match_pruning(self.module, state["model"], keep=added)
         self._reshape_buffers(state)
         own, other = _list_shapes(self.module.state_dict()), _list_shapes(state["model"])
@@ -104,7 +104,7 @@ class ModelState:
         """
         if not (is_initial and states_equal(self.module.state_dict(), state["model"])):
             weights.load_model_state(self.module, state["model"], state.get("model_metadata"))
-        weights.load_masked(self.module, state.get("masked", {}))
+        weights.load_masked(self.module, state["masked"])
         if with_nonpersistent:
             weights.load_nonpersistent(self.module, state["nonpersistent"])
 
@@ -153,7 +153,7 @@ class ModelState:
     def resume_trainable(self, state: Mapping[str, Any]) -> None:
         """Restore what the run froze or unfroze, unless the script now starts with another choice."""
         self.initially_trainable = self.list_trainable()
-        self.has_trainable_of_run = self.initially_trainable == state.get("initially_trainable")
+        self.has_trainable_of_run = self.initially_trainable == state["initially_trainable"]
         if self.has_trainable_of_run:
             self.set_trainable(state["trainable"])
 

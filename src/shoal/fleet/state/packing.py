@@ -18,7 +18,6 @@ from torch import Tensor
 
 from shoal.errors import UsageError
 from shoal.fleet.state.codec import Components, SetupRecord, ValueCodec, bytes_to_tensor
-from shoal.fleet.state.released_values import upgrade
 from shoal.fleet.state.unpickler import SafeUnpickler, load_torch_file
 
 
@@ -44,7 +43,7 @@ def unpack(
 ) -> Any:
     """Invert :func:`pack`, with marked tensors on ``device``. The result shares none with the arguments."""
     codec = ValueCodec(weights=weights or {}, device=device, copied=(Tensor, np.ndarray))
-    return codec.decode(upgrade(state))
+    return codec.decode(state)
 
 
 class PackedState:
@@ -67,7 +66,7 @@ class PackedState:
         return self._codec.encode(self._obj.state_dict())
 
     def load_state_dict(self, state_dict: Any) -> None:
-        self._obj.load_state_dict(self._codec.decode(upgrade(state_dict), self._obj.state_dict))
+        self._obj.load_state_dict(self._codec.decode(state_dict, self._obj.state_dict))
 
     def carried_objects(self) -> list[object]:
         return [self._obj]

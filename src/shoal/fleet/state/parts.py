@@ -21,7 +21,6 @@ from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.state import side_effects
 from shoal.fleet.state.codec import SetupRecord, ValueCodec, remove_mark
-from shoal.fleet.state.released_values import upgrade
 from shoal.fleet.state.weights import load_module_state
 from shoal.fleet.state.wrapper_names import match_wrappers
 
@@ -157,7 +156,7 @@ class Part:
             return {k: v for k, v in own.items() if _is_extra_state(k)} if is_plain_module else own
 
         def load(state: Any) -> None:
-            self.load(codec.decode(upgrade(state), read_own))
+            self.load(codec.decode(state, read_own))
 
         return replace(self, save=save, load=load)
 

@@ -34,7 +34,6 @@ from shoal.fleet.state.codec import (
     remove_mark,
 )
 from shoal.fleet.state.meters import MeterState, is_meter
-from shoal.fleet.state.released_values import upgrade
 
 _log = logging.getLogger(__name__)
 
@@ -132,10 +131,7 @@ class ValueState:
         kept = set(self.list_kept(own))
         layout = state.get(KEPT, {})
         kept &= set(layout.get("paths", kept))
-        if has_method(own, "load_state_dict"):
-            own.load_state_dict(saved["state"])
-            vars(own).update(saved["numbers"])
-        elif isinstance(own, torch.Generator):
+        if isinstance(own, torch.Generator):
             own.set_state(saved)
         elif isinstance(own, GENERATORS):
             write_generator(own, saved)
@@ -146,7 +142,7 @@ class ValueState:
             own[...] = array
         else:
             codec = dataclasses.replace(self._codec, filled=_list_filled(own, kept))
-            value = codec.decode(upgrade(saved), lambda: own)
+            value = codec.decode(saved, lambda: own)
             return _load(own, value, "", kept, self._guess_device(own, state))
         return own
 
@@ -165,7 +161,7 @@ class ValueState:
 
 
 def _has_marks(state: Any) -> bool:
-    """Look only outside objects, since earlier releases marked the tensors inside them."""
+    """Look only outside objects, since every codec marks the tensors inside them."""
     if type(state) is dict:
         if state.get(TYPE) == "nn_parameter":
             return _has_marks(state["value"])
@@ -277,7 +273,7 @@ def _load_items(
         if all(map(operator.is_, items, saved)):
             return saved
         return kind._make(items) if hasattr(kind, "_make") else kind(items)
-    # Releases up to 0.5 stored no class for a dict or a list.
+    # The outermost container is stored without its class, so a list also fits a deque.
     fits = isinstance(own, list | deque if kind is list else kind)
     if fits and isinstance(own, deque) and isinstance(saved, deque):
         fits = own.maxlen == saved.maxlen

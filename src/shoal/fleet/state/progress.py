@@ -12,11 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from shoal.errors import UsageError
-
-FORMAT = 3
-_READABLE_FORMATS = (1, 2, 3)
-_STORED_AS = {"completed_epochs": "bodies", "legacy_fingerprint": "mark"}
+_STORED_AS = {"completed_epochs": "bodies"}
 """The fields of :class:`TrainingProgress` whose key in a state is not their name."""
 _HEADER = struct.Struct("<Bqqq")
 
@@ -153,8 +149,8 @@ class EvaluationState:
         self.cursor = int(values["cursor"])
         self.parts = [bytes(part.numpy()) for part in values["parts"]]
         self.finished = [bytes(part.numpy()) for part in values["finished"]]
-        self.top = TopRecord.from_state(values["top"]) if "top" in values else TopRecord()
-        self.setup_scores = _as_payloads(values.get("setup_scores", {}))
+        self.top = TopRecord.from_state(values["top"])
+        self.setup_scores = _as_payloads(values["setup_scores"])
 
 
 def _as_tensors(payloads: dict[str, bytes]) -> dict[str, torch.Tensor]:
@@ -186,7 +182,7 @@ class TrainingProgress:
         completed_epochs: epochs whose loop body has ended.
         row: hash chain over training steps, for merging the workers' metrics.
         fingerprint: of the training set, encoded; empty if it has none.
-        legacy_fingerprint: the one in a checkpoint of shoal 0.1 or 0.2, until ``fingerprint`` is set.
+        migrated_fingerprint: that of :mod:`shoal.migrate.data_fingerprints`, until ``fingerprint`` is set.
         sets_differ: whether the training set has changed between epochs.
         workers: members of the last collective.
         stopped: whether ``fleet.stop`` has taken effect. A resume clears it.
@@ -206,7 +202,7 @@ class TrainingProgress:
     completed_epochs: int = 0
     row: str = ""
     fingerprint: str = ""
-    legacy_fingerprint: list[float] = field(default_factory=list[float])
+    migrated_fingerprint: list[float] = field(default_factory=list[float])
     sets_differ: bool = False
     workers: int = 0
     stopped: StopPoint = StopPoint.NONE
@@ -253,24 +249,13 @@ class TrainingProgress:
         self.stopped, self.catch_up_due, self.limits = StopPoint.NONE, False, []
 
     def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = {"format": FORMAT}
+        state: dict[str, Any] = {}
         for each in fields(self):
             state[_STORED_AS.get(each.name, each.name)] = copy.copy(getattr(self, each.name))
         state["stopped"] = int(self.stopped)
-        if self.fingerprint:
-            state["mark"] = []
         return state
 
     def load_state_dict(self, values: dict[str, Any]) -> None:
-        """Load a state. The fields that an earlier release did not store take their defaults."""
-        if values.get("format") not in _READABLE_FORMATS:
-            raise UsageError(
-                f"The state has format {values.get('format')}, but this version of shoal reads formats "
-                f"up to {FORMAT}. Use the version that wrote it."
-            )
-        defaults = TrainingProgress(epoch_start_step=values["step"])
-        for name, default in vars(defaults).items():
-            setattr(self, name, copy.copy(values.get(_STORED_AS.get(name, name), default)))
+        for each in fields(self):
+            setattr(self, each.name, copy.copy(values[_STORED_AS.get(each.name, each.name)]))
         self.stopped = StopPoint(self.stopped)
-        if values["format"] == 1:  # It treats every trained epoch as complete.
-            self.completed_epochs = self.epoch

@@ -24,7 +24,7 @@ from shoal.fleet.state.codec import TYPE, Components, SetupRecord, ValueCodec, n
 from shoal.fleet.state.parts import Part
 from shoal.fleet.state.pickles import dump_plain
 from shoal.fleet.state.plain_values import load_in_place
-from shoal.fleet.state.released_values import upgrade
+from shoal.migrate.schedulers import fill_gaps
 
 CODEC = ValueCodec(components=Components.REFER, marks_devices=True, copied=(Tensor, np.ndarray))
 _UNCHANGED = node("unchanged", None)
@@ -88,17 +88,15 @@ class SchedulerState:
             return
         own = self._stateful.state_dict()
         if isinstance(state_dict, dict) and _FORMAT not in state_dict:
-            self._load_released(state_dict, own)
+            self._load_unmarked(state_dict, own)
             return
-        state = _fill_unchanged(upgrade(state_dict), self._first)
+        state = _fill_unchanged(state_dict, self._first)
         if not states_equal(self._codec.encode(own), state):
             saved = self._codec.decode(state, lambda: own)
             self._load(saved, own, is_placed=self._codec.marks_host)
 
-    def _load_released(self, state: Any, own: Any) -> None:
-        from shoal.compat.schedulers import decode_released
-
-        saved = decode_released(state, own, CODEC)
+    def _load_unmarked(self, state: Any, own: Any) -> None:
+        saved = fill_gaps(CODEC.decode(state), own, CODEC.encode)
         if not states_equal(CODEC.encode(own), CODEC.encode(saved)):
             self._load(saved, own, is_placed=False)
 
@@ -146,8 +144,8 @@ def _remove_format(state: dict[str, Any]) -> dict[str, Any]:
     return {key: item for key, item in state.items() if key != _FORMAT}
 
 
-def accept_released(encoded: Part, raw: Part) -> Part:
-    """Let an ordinary part load what releases up to 0.5 stored if they took it for a scheduler."""
+def mark_complete(encoded: Part, raw: Part) -> Part:
+    """Mark the state of an ordinary part that has a scheduler's members. One without a mark may have gaps."""
 
     def save() -> Any:
         state = encoded.save()
@@ -159,9 +157,8 @@ def accept_released(encoded: Part, raw: Part) -> Part:
         elif _FORMAT in state:
             encoded.load(_remove_format(state))
         else:
-            from shoal.compat.schedulers import decode_released
-
-            raw.load(decode_released(state, raw.save(), ValueCodec(copied=(np.ndarray,))))
+            saved = ValueCodec(copied=(np.ndarray,)).decode(state)
+            raw.load(fill_gaps(saved, raw.save(), CODEC.encode))
 
     return replace(encoded, save=save, load=load)
 

@@ -1,6 +1,6 @@
 """Read pickles and the files of ``torch.save`` without running code that they name.
 
-``torch.load(weights_only=True)`` reads neither the pickles of earlier releases, which have a later protocol,
+``torch.load(weights_only=True)`` reads neither a pickle of a later protocol than 2,
 nor a ``deque``, a ``defaultdict`` or a plain object. :mod:`.safe_globals` has the rules that apply here.
 """
 

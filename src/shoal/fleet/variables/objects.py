@@ -320,34 +320,6 @@ def _read_function(function: FunctionType) -> dict[Field, Any]:
     return fields
 
 
-def write_field(holder: Any, field: Field, value: Any) -> None:
-    """Assign a field, or delete it if ``value`` is ``MISSING``."""
-    table, name = field
-    if table == "cell":
-        cell = holder.__closure__[holder.__code__.co_freevars.index(name)]
-        if value is not MISSING:
-            cell.cell_contents = value
-    elif table == "slot":
-        slot = layout_of(holder).slots[name]
-        if value is not MISSING:
-            slot.__set__(holder, value)
-        elif field in read_instance(holder):
-            slot.__delete__(holder)
-    elif table == "class":
-        if value is not MISSING:
-            type.__setattr__(holder, name, value)
-        elif name in read_class(holder):
-            type.__delattr__(holder, name)
-    else:
-        entries = holder if table == "item" else read_attributes(holder)
-        entries = entries[table] if table in MODULE_TABLES else entries
-        container = layout_of(entries).container
-        if value is not MISSING:
-            container.__setitem__(entries, name, value)
-        elif container.__contains__(entries, name):
-            container.__delitem__(entries, name)
-
-
 # Containers
 
 
@@ -369,19 +341,6 @@ def _iterate(container: Any) -> Iterable[Any]:
     if layout.kind is Kind.DICT:
         return dict.values(container)
     return layout.container.__iter__(container)
-
-
-def refill(container: Any, items: Iterable[Any]) -> None:
-    """Replace the items of a list, deque or set, or the pairs of a dict."""
-    base = layout_of(container).container
-    base.clear(container)
-    if issubclass(base, dict):
-        for key, item in items:
-            base.__setitem__(container, key, item)
-    elif base is set:
-        set.update(container, items)
-    else:
-        base.extend(container, items)
 
 
 # Links

@@ -32,17 +32,16 @@ class Record:
 
     Attributes:
         name: the path to it, as the script would write it. That of a scope is its variables' prefix.
-        key: the same path, for a state. It is equal in all processes, and has no dots.
+        key: the same path, with its root. It identifies a location across baselines.
         whole: the container, module or iterator that it is a part of, or itself.
         fields: each field's first value: a scalar, or the record of an object.
-        children: the records that it leads to, by the last segment of their keys.
         digest: its first content.
         is_compared: False if it holds no state, or was covered. It then serves only as a target of aliases.
         has_changed: whether its content has ever differed. It is then not read again.
     """
 
     __slots__ = (
-        *("_reference", "_value", "children", "digest", "fields", "has_changed", "is_compared"),
+        *("_reference", "_value", "digest", "fields", "has_changed", "is_compared"),
         *("key", "kind", "name", "parent", "scope", "whole"),
     )
 
@@ -54,7 +53,6 @@ class Record:
         self.scope: Scope | None = value if type(value) is Scope else None
         self.kind = layout_of(value).kind
         self.fields: dict[Field, Any] = {}
-        self.children: dict[str, Record] = {}
         self.digest: object = None
         self.is_compared = False
         self.has_changed = False
@@ -72,11 +70,6 @@ class Record:
             return self._value
         value = self._reference()
         return MISSING if value is None else value
-
-    def keep_alive(self) -> None:
-        """Hold the object also after the script has dropped it, so that a change can be undone."""
-        value = self.get()
-        self._reference = lambda: value
 
     def release_if_unused(self) -> None:
         """Lists and dicts have no weak references, and must not keep the tensors in them alive."""
@@ -298,7 +291,6 @@ class Baseline:
             child = self._add(value, name, f"{parent.key}/{segment}", parent)
             if _is_part_of_whole(parent, field):
                 child.whole = parent.whole
-        parent.children[segment] = child
         return child
 
     def _is_stateless_definition(self, value: Any) -> bool:
@@ -331,28 +323,11 @@ class Baseline:
             return record
         return self.outer.find(value) if self.outer else None
 
-    def resolve(self, key: str) -> Record | None:
-        """Return the record at a key, also if this process has reached the object by another path first."""
-        root, *segments = key.split("/")
-        record = self.roots.get(root)
-        if record is None:
-            return self.outer.resolve(key) if self.outer else None
-        for segment in segments:
-            if (record := record.children.get(segment)) is None:
-                return None
-        return record
-
     def read(self, record: Record) -> dict[Field, Any]:
         """Return the present values of a record's fields."""
         if record.scope is None:
             return objects.read_fields(record.get())
         return {("variable", name): v for name, v in self.stack.read(record.scope).items()}
-
-    def write(self, record: Record, field: Field, value: Any) -> None:
-        if record.scope is None:
-            objects.write_field(record.get(), field, value)
-        elif value is not MISSING:
-            self.stack.assign(record.scope, field[1], value)
 
     def compare(self, is_covered: Callable[[Any], bool]) -> list[Change]:
         """Return all changes, except those in and below the objects that are covered by now."""

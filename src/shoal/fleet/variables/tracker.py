@@ -73,13 +73,6 @@ class ChangeTracker:
     def baselines(self) -> list[Baseline]:
         return [*self._loop_baselines, *filter(None, [self.epoch_baseline])]
 
-    @property
-    def has_returned_function(self) -> bool:
-        """Whether some recorded variables no longer exist."""
-        running = self._stack.list_scopes()
-        scopes = (root.scope for baseline in self.baselines for root in baseline.roots.values())
-        return any(scope and scope.function and scope not in running for scope in scopes)
-
     def begin_loop(self) -> Baseline:
         """Record the variables that are bound now, and are new since the last loop."""
         for stack in (self._stack, self._session.executor.rates.script):
@@ -194,12 +187,6 @@ class ChangeTracker:
                 roots.append(Root(Scope(namespace["__file__"], namespace), f"{name}.", f"{name}:"))
         return roots
 
-    def resolve(self, key: str) -> tuple[Baseline | None, Record | None]:
-        """Return the baseline that has a key's root, and the key's record."""
-        root = key.partition("/")[0]
-        baseline = next((each for each in self.baselines if root in each.roots), None)
-        return baseline, baseline.resolve(key) if baseline else None
-
     # Comparing
 
     def compare(self, baselines: Iterable[Baseline] | None = None) -> list[tuple[Baseline, Change]]:
@@ -211,9 +198,6 @@ class ChangeTracker:
             for change in self._coverage.remove_saved(baseline.compare(self.is_covered))
             if self.is_relevant(change)
         ]
-
-    def compare_epoch(self) -> list[Change]:
-        return [change for _, change in self.compare(filter(None, [self.epoch_baseline]))]
 
     def is_covered(self, value: Any) -> bool:
         return type(value) is not Scope and self._coverage.holds(value)

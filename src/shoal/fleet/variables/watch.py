@@ -1,4 +1,4 @@
-"""Watch the script's variables during a run, and report or carry those that training changes.
+"""Watch the script's variables during a run, and report those that training changes.
 
 The variables are compared at steps 1, 2, 4, ..., after epochs and at the end, so the cost falls as the run
 goes on. Every worker compares its own, since only one rank may change a variable.
@@ -11,7 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from torch import nn
 
@@ -20,7 +20,6 @@ from shoal.data.loaders import LoaderSettings, list_random_state
 from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.functions import FunctionState
-from shoal.fleet.state.parts import Ownership, Part
 from shoal.fleet.variables import report
 from shoal.fleet.variables.coverage import SavedLeaves
 from shoal.fleet.variables.library_attributes import is_library_setting
@@ -29,15 +28,9 @@ from shoal.fleet.variables.search import MAX_RECORDS, Baseline, Change, Record
 from shoal.fleet.variables.second_loaders import SecondLoaders
 from shoal.fleet.variables.tracker import ChangeTracker
 
-if TYPE_CHECKING:
-    from shoal.compat.variables.carried import CarriedVariables
-
 _log = logging.getLogger(__name__)
 
 UnregisteredState = Literal["warn", "error", "ignore"]
-# The two parts of the state that ``carry_variables`` adds.
-REGISTERED_NAME = "script variables"
-RANK_NAME = "script variables by rank"
 _EVERY_STEPS = 1024
 # The first epochs are always followed by a comparison. Later ones are if this many steps have passed.
 _FIRST_EPOCHS = 4
@@ -75,21 +68,12 @@ class Variable:
 class ScriptVariables:
     """One worker's watch over the script's variables."""
 
-    def __init__(
-        self, session: WorkerSession, *, carries: bool, unregistered: UnregisteredState
-    ) -> None:
+    def __init__(self, session: WorkerSession, *, unregistered: UnregisteredState) -> None:
         self._session = session
         self._unregistered = unregistered
         self._stack = copy.copy(session.executor.rates.script)
-        # Stored runs may carry the variables of a package that is installed outside site-packages.
-        self._stack.skips_installed = not carries
+        self._stack.skips_installed = True
         self._tracker = ChangeTracker(session, self._stack)
-        self._carried: CarriedVariables | None = None
-        if carries:
-            from shoal.compat.variables.carried import CarriedVariables
-
-            is_strict = unregistered == "error"
-            self._carried = CarriedVariables(session, self._tracker, is_strict=is_strict)
         self._saved = SavedLeaves({})
         self._reported: set[str] = set()
         self._noted: set[str] = set()
@@ -102,11 +86,6 @@ class ScriptVariables:
         self._has_missed_steps = False
         self._epochs = 0
         self._compared_step = 0
-
-    @property
-    def carries_counter(self) -> bool:
-        """Whether an integer of the script's is carried."""
-        return self._carried is not None and self._carried.has_counter
 
     def ignore(self, names: Iterable[str]) -> None:
         self._tracker.ignored.update(names)
@@ -126,34 +105,8 @@ class ScriptVariables:
                 "training changes the most deeply nested ones.",
                 MAX_RECORDS,
             )
-        if self._carried is None:
-            if is_first and self._unregistered != "ignore":
-                self._saved = SavedLeaves(self._save_undeclared())
-            return
-        self._carried.add_baseline(baseline)
-        if is_first:
-            self._add_parts(self._carried)
-
-    def _add_parts(self, carried: CarriedVariables) -> None:
-        parts = self._session.worker_state.parts
-        parts.add(
-            Part(
-                REGISTERED_NAME,
-                carried.save,
-                carried.load,
-                is_copied_each_step=False,
-                on_unequal=carried.note_unequal,
-            )
-        )
-        parts.add(
-            Part(
-                RANK_NAME,
-                carried.save_small,
-                carried.load_small,
-                ownership=Ownership.RANK_IF_DIFFERENT,
-                is_compared=False,
-            )
-        )
+        if is_first and self._unregistered != "ignore":
+            self._saved = SavedLeaves(self._save_undeclared())
 
     def begin_epoch(self) -> None:
         epoch = self._epochs
@@ -166,8 +119,6 @@ class ScriptVariables:
         """Call this when the script asks for a step."""
         if not self._tracker.baselines:
             self.begin_loop()
-        if self._carried is not None:
-            self._carried.end_body()
         self._loaders.check_step()
         if begins_batches:
             self._begin_batches(data)
@@ -177,20 +128,14 @@ class ScriptVariables:
     def _begin_batches(self, data: LoaderSettings) -> None:
         if self._tracker.epoch is None and self._unregistered != "ignore":
             self._loaders.search_zips(data.dataset, is_thorough=self._session.progress.offset > 0)
-        baseline = self._tracker.begin_batches(data)
-        if self._carried is not None:
-            self._carried.add_baseline(baseline)
+        self._tracker.begin_batches(data)
 
     def after_step_begins(self, *, has_step: bool) -> None:
         """Call this when the script has got its step, or the end of the batches."""
         if not self._steps:
             self._has_missed_steps = self._session.progress.step > 0
         self._steps += has_step
-        if self._carried is not None and has_step:
-            self._carried.begin_body()
-        elif self._carried is not None:
-            self._carried.end_batches()
-        elif not has_step and self._epochs <= 1:
+        if not has_step and self._epochs <= 1:
             self._compare()  # The function that loops over the batches is about to return.
 
     def note_batch(self, index: int) -> None:
@@ -205,13 +150,9 @@ class ScriptVariables:
 
     def _compare(self, *, is_mid_epoch: bool = False) -> None:
         self._compared_step = self._steps
-        findings: list[report.Finding] = []
-        if self._carried is not None:
-            self._carried.search()
-        elif self._unregistered != "ignore":
-            findings = self._list_findings(is_mid_epoch)
-        if self._unregistered != "ignore":
-            findings = self._loaders.complete(findings)
+        if self._unregistered == "ignore":
+            return
+        findings = self._loaders.complete(self._list_findings(is_mid_epoch))
         new: dict[str, report.Finding] = {}
         for finding in sorted(findings, key=lambda finding: finding.likelihood):
             if finding.name not in self._reported:
@@ -337,7 +278,7 @@ class ScriptVariables:
         """Return what training has changed and no other part holds, by name, without a copy.
 
         A name is a location, such as ``ema.module.weight``, ``self.best`` or ``helper.global_step``. Timers,
-        libraries' settings and the names of ``ignore_state`` are left out, also with ``carry_variables``.
+        libraries' settings and the names of ``ignore_state`` are left out.
 
         Args:
             also: the holders of names to return even if they are unchanged or missing here.

@@ -864,7 +864,7 @@ class Accelerator(FleetAccelerator):
         """Load Accelerate's checkpoint. A joining worker does not need it, and it may be deleted by now."""
         try:
             with ExitStack() as stack:
-                # Up to 0.7, a checkpoint had no loss scale.
+                # Accelerate would fail on a checkpoint without one, as from a run in fp32.
                 has_scale = self._has_loss_scale(input_dir)
                 stack.enter_context(self.showing_scaler(is_shown=has_scale))
                 if worker_env.is_sharded_run:
@@ -1077,4 +1077,4 @@ class _AcceleratorState:
         accelerator._tracker_settings = accelerator._tracker_settings or state_dict["trackers"]
         accelerator._is_fast_forwarding = state_dict["is_fast_forwarding"]
         accelerator.project_configuration.iteration = state_dict["iteration"]
-        self._prepared.optimizers[0].keeps_zeros = state_dict.get("keeps_zeros", False)
+        self._prepared.optimizers[0].keeps_zeros = state_dict["keeps_zeros"]

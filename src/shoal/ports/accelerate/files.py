@@ -51,7 +51,7 @@ class AcceleratorFiles:
         self._journal: SaveJournal | None = None
         # Only these can be undone. A peer may save again as soon as this worker has joined.
         self._earlier: list[Moment] = []
-        # That of the state that has arrived. None if a release without journals wrote it.
+        # That of the state that has arrived. None if its place in the journal is unknown.
         self._moment: Moment | None = _START
         self._owes_rewind = False
         self._first_step = 0

@@ -448,13 +448,13 @@ class AcceleratorRun:
         self.counter.position = EpochPosition(
             position["epoch"], position["steps"], position["batches"]
         )
-        self.counter.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
-        self.zeroed = set(state_dict.get("zeroed", ()))
-        if state_dict.get("stop", {}).get("is_due") and self.workers.step_together:
+        self.counter.planned_workers = state_dict["planned_workers"]
+        self.zeroed = set(state_dict["zeroed"])
+        if state_dict["stop"]["is_due"] and self.workers.step_together:
             self.interface.session.length.request_stop()
-        self.files.load_moment(state_dict.get("moment"))
+        self.files.load_moment(state_dict["moment"])
         self._state.load_state_dict(unpack(state_dict["trainer"]))
-        self._received = state_dict.get("checkpoint")  # Up to 0.3, no hooks were run.
+        self._received = state_dict["checkpoint"]
         self.load_checkpoint()
 
     def load_checkpoint(self) -> None:

@@ -1,4 +1,4 @@
-"""Compare a data set with the fingerprint in a checkpoint of shoal 0.1 or 0.2.
+"""Take the fingerprint of a data set as 0.1 and 0.2 did. A resume compares it once, and stores today's.
 
 That fingerprint is a list of means and standard deviations. Its arithmetic must not change.
 """
@@ -8,8 +8,8 @@ That fingerprint is a list of means and standard deviations. Its arithmetic must
 
 from __future__ import annotations
 
-import json
 import math
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -17,43 +17,31 @@ import numpy.typing as npt
 import torch
 
 from shoal._support.trees import list_children, walk
-from shoal.data.draws import Draws
-from shoal.data.isolation import run_isolated
-from shoal.data.sources import source_of
 
 _ROWS = 16
 _SAMPLES = 4
 _VALUES = 32
-_TIMEOUT_SECONDS = 10.0
 
 
-def match_legacy_fingerprint(dataset: Any, stored: list[float]) -> bool | None:
-    """Return whether the data set has the ``stored`` fingerprint, or None if it is random or unreadable.
+def summarize_columns(length: int, read_rows: Callable[[Any], Any]) -> list[float]:
+    """Return the fingerprint of data that is in memory. ``read_rows`` gets an array of indices."""
+    return _moments(read_rows(np.array(_choose_rows(length, _ROWS))))
 
-    The samples are read in an isolated process, so that no record is consumed.
-    """
-    answer = run_isolated(
-        lambda: json.dumps(_take_fingerprint(dataset)).encode(), timeout_seconds=_TIMEOUT_SECONDS
+
+def summarize_samples(length: int, read_sample: Callable[[int], Any]) -> list[float]:
+    """Return the fingerprint of any other data, or an empty one if its samples vary between reads."""
+    rows = _choose_rows(length, _SAMPLES)
+    first, again = (
+        [value for row in rows for value in _moments(read_sample(row))[:_VALUES]] for _ in range(2)
     )
-    own = json.loads(answer or "[]")
-    return _are_close(own, stored) if own else None
+    return first if are_close(first, again) else []
 
 
-def _take_fingerprint(dataset: Any) -> list[float]:
-    source = source_of(dataset)
-    count = _ROWS if source.in_memory else _SAMPLES
-    rows = sorted(set(np.linspace(0, len(source) - 1, count).astype(np.int64).tolist()))
-    if source.in_memory:
-        return _moments(source.batch(np.array(rows), seed=0, epoch=0, restores=True))
-    with Draws(
-        dataset, seed=0, shuffled=False, collate=lambda samples: _moments(samples[0])[:_VALUES]
-    ) as draws:
-        reads: list[Any] = [[draws.fetch(row, row + 1) for row in rows] for _ in range(2)]
-    first, again = ([value for sample in read for value in sample] for read in reads)
-    return first if _are_close(first, again) else []
+def _choose_rows(length: int, count: int) -> list[int]:
+    return sorted(set(np.linspace(0, length - 1, count).astype(np.int64).tolist()))
 
 
-def _are_close(one: list[float], other: list[float]) -> bool:
+def are_close(one: list[float], other: list[float]) -> bool:
     return len(one) == len(other) and all(
         math.isclose(a, b, rel_tol=1e-3, abs_tol=1e-6) for a, b in zip(one, other, strict=True)
     )

@@ -1,1 +1,0 @@
-"""``carry_variables=True``: carry the changes that :mod:`shoal.fleet.variables` finds."""
