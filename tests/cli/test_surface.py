@@ -28,7 +28,7 @@ reproduce loop: --out --json --strict --seed-base --processes
 reproduce models: --out --json --strict --processes --only
 resize: RUN N --json --now
 run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance --run-dir --resume
-  --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
+  --script --checkpoint-every --join --token-file --bind --advertise --port --max-restarts
   --resume-args --resume-from
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource

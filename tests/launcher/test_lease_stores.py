@@ -64,7 +64,6 @@ def test_only_its_owner_reads_the_supervisors_address_and_token(run_dir):
         "port": 7000,
         "token": "secret",
         "pid": os.getpid(),
-        "coordinators": [],
         "lease": f".lease-{record.launch}",
         "lease_seconds": 10.0,
         "takeover": True,

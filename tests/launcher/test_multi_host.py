@@ -48,7 +48,7 @@ for epoch in fleet.epochs({EPOCHS}):
 fleet.save(here / "model.safetensors")
 (here / f"end-{{name}}").write_text(json.dumps(model.weight.tolist()))
 """
-CONTROL, COORDINATOR = "7000", "7001"
+CONTROL = "7000"
 
 
 def ip(*arguments):
@@ -122,7 +122,7 @@ def run(hosts, tmp_path):
 @pytest.mark.release_check
 def test_training_survives_firewalls_and_partitions(hosts, run, tmp_path):
     first, second, third = hosts
-    ports = ("--port", CONTROL, "--coordinator-port", COORDINATOR)
+    ports = ("--port", CONTROL)
     one = run(first, "--bind", first.address, *ports, "--checkpoint-every", "1")
     control = until((one.run_dir / "control.json").exists, "the endpoint") and json.loads(
         (one.run_dir / "control.json").read_text()

@@ -413,8 +413,7 @@ def advise(
         except (UsageError, OSError) as error:
             advice.notes.append(f"Could not write report.html: {error}")
     if as_json:
-        # Released versions had their warnings among the notes.
-        document = asdict(advice) | {"notes": [*advice.notes, *warnings]}
+        document = asdict(advice)
         document |= {"trainer_arguments": trainer.arguments} if trainer else {}
         document |= {"rules": asdict(rules)} if rules else {}
         echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))

@@ -247,14 +247,6 @@ def run(
             rich_help_panel=_MACHINES,
         ),
     ] = LaunchConfig.port,
-    coordinator_port: Annotated[
-        int,
-        typer.Option(
-            "--coordinator-port",
-            help="Has no effect. Quorums use --port.",
-            hidden=True,
-        ),
-    ] = 0,
     max_restarts: Annotated[
         int,
         typer.Option(

@@ -39,7 +39,6 @@ def publish_address(run_dir: Path, record: LeaseRecord) -> None:
         "port": port,
         "token": record.token,
         "pid": os.getpid(),
-        "coordinators": [],  # for the readers of earlier releases
         "lease": _PREFIX + record.launch,
         "lease_seconds": record.seconds,
         "takeover": record.is_takeover,
