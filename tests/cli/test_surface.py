@@ -7,7 +7,7 @@ from importlib import metadata
 
 import pytest
 
-from shoal.cli import application, main
+from shoal.cli import application, build_command, main
 
 SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
@@ -72,6 +72,12 @@ def surface():
 def test_subcommands_and_options():
     listed = SURFACE.strip().replace("\n  ", " ").splitlines()
     assert [sorted(line.split()) for line in surface()] == [sorted(line.split()) for line in listed]
+
+
+def test_the_sections_of_run_do_not_share_a_field():
+    """The parser would give both the same value."""
+    names = [parameter.name for parameter in build_command().commands["run"].params]
+    assert len(names) == len(set(names))
 
 
 def test_importing_the_command_line_imports_nothing_heavy():

@@ -20,7 +20,7 @@ from shoal.cli.options import (
     ScalingOption,
     add_batch_policy,
 )
-from shoal.cli.run import find_program
+from shoal.cli.program import find_program
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.frameworks.command import RunCommand
 from shoal.launcher.config import LaunchConfig

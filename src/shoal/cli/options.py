@@ -10,7 +10,6 @@ import typer
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 
-TRAINING_SETTINGS = "Training settings"
 TRAINERS = "Trainers"
 BATCH_SETTINGS = "The batch and its synchronization"
 """A section of ``--help``."""
@@ -68,6 +67,11 @@ def check_framework(adapt: str | None) -> None:
             f"--adapt {adapt} needs {adapt}, which {sys.executable} does not have. Install shoal in "
             f"the script's environment, or run: pip install 'shoal[{adapt}]'"
         )
+
+
+def check_ray_options(address: str | None, resources: list[str] | None) -> None:
+    if resources and address is None:
+        raise UsageError("--ray-resource requires --ray ADDRESS.")
 
 
 def add_batch_policy(overrides: RunOverrides, text: str | None) -> RunOverrides:

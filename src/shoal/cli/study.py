@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import AdaptOption, JsonFlag, ModuleFlag, check_framework
-from shoal.cli.run import check_ray_options
+from shoal.cli.options import AdaptOption, JsonFlag, ModuleFlag, check_framework, check_ray_options
 from shoal.errors import ShoalError, UsageError
 
 if TYPE_CHECKING:

@@ -8,6 +8,9 @@ import signal
 import socket
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Annotated, ClassVar
+
+import typer
 
 from shoal._support.worker_env import TOKEN_VARIABLE
 from shoal.distributed.control.client import MAX_PORT
@@ -57,16 +60,105 @@ UNSUPPORTED = {
 class TorchrunOptions:
     """torchrun's options, by their names. None means that one was not given."""
 
-    nproc_per_node: str | None = None
-    nnodes: str | None = None
-    standalone: bool = False
-    rdzv_endpoint: str | None = None
-    rdzv_backend: str | None = None
-    rdzv_id: str | None = None
-    master_addr: str | None = None
-    master_port: int | None = None
-    node_rank: int | None = None
-    local_addr: str | None = None
+    TITLE: ClassVar[str] = "torchrun's options, also with underscores"
+
+    # Kubeflow sets the PET_ variables.
+    nproc_per_node: Annotated[
+        str | None,
+        typer.Option(
+            "--nproc-per-node",
+            metavar="N|gpu|cpu|auto",
+            envvar="PET_NPROC_PER_NODE",
+            help="A fixed number of workers on each machine.",
+        ),
+    ] = None
+    nnodes: Annotated[
+        str | None,
+        typer.Option(
+            "--nnodes",
+            metavar="N|MIN:MAX",
+            envvar="PET_NNODES",
+            help="Number of machines. Run the same command on each, with the same SHOAL_TOKEN.",
+        ),
+    ] = None
+    standalone: Annotated[
+        bool,
+        typer.Option(
+            "--standalone", envvar="PET_STANDALONE", help="Use one machine, as by default."
+        ),
+    ] = False
+    rdzv_endpoint: Annotated[
+        str | None,
+        typer.Option(
+            "--rdzv-endpoint",
+            metavar="HOST:PORT",
+            envvar="PET_RDZV_ENDPOINT",
+            help="The machine with this address supervises the run, and the others join it.",
+        ),
+    ] = None
+    rdzv_backend: Annotated[
+        str | None,
+        typer.Option(
+            "--rdzv-backend",
+            metavar="c10d|static",
+            envvar="PET_RDZV_BACKEND",
+            help="Accepted, and not needed.",
+        ),
+    ] = None
+    rdzv_id: Annotated[
+        str | None,
+        typer.Option(
+            "--rdzv-id",
+            metavar="ID",
+            envvar="PET_RDZV_ID",
+            help="Only machines with the same id can join.",
+        ),
+    ] = None
+    master_addr: Annotated[
+        str | None,
+        typer.Option(
+            "--master-addr",
+            metavar="HOST",
+            envvar="PET_MASTER_ADDR",
+            help="The host of --rdzv-endpoint.",
+        ),
+    ] = None
+    master_port: Annotated[
+        int | None,
+        typer.Option(
+            "--master-port",
+            metavar="PORT",
+            envvar="PET_MASTER_PORT",
+            help="The port of --master-addr, 29500 by default.",
+        ),
+    ] = None
+    node_rank: Annotated[
+        int | None,
+        typer.Option(
+            "--node-rank",
+            metavar="N",
+            envvar="PET_NODE_RANK",
+            help="Node 0 supervises. The others get their ranks in the order in which they join.",
+        ),
+    ] = None
+    local_addr: Annotated[
+        str | None,
+        typer.Option(
+            "--local-addr",
+            metavar="ADDRESS",
+            envvar="PET_LOCAL_ADDR",
+            help="With several machines: --advertise.",
+        ),
+    ] = None
+    signals_to_handle: Annotated[
+        str,
+        typer.Option(
+            "--signals-to-handle",
+            metavar="NAMES",
+            envvar="PET_SIGNALS_TO_HANDLE",
+            help="More signals that stop the run, with commas. In restart mode the ranks get the same one.",
+        ),
+    ] = ""
 
     def apply(self, config: LaunchConfig) -> LaunchConfig:
         """Set the fleet's size. As under torchrun, it does not train below the smallest number of nodes."""
