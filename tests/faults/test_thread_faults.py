@@ -122,7 +122,8 @@ def train(rule, script, **options):
                 for batch in fleet.batches(torch.arange(SAMPLES), local_batch=2):
                     # The batch's own epoch, which is an earlier one if it is trained late.
                     epoch = (
-                        fleet._session.steps.plan.micro_batches[fleet._batch_index][0] // SAMPLES
+                        fleet._session.steps.plan.micro_batches[fleet._batch_loop.micro_batch][0]
+                        // SAMPLES
                     )
                     fleet.backward(model(batch + epoch * SAMPLES))
                     fleet.step()

@@ -104,7 +104,7 @@ class FastForward:
         self._has_skipped = False
         self._first_step = session.progress.step
         self._trained_since = session.progress.step
-        self._updates_at_start = self._session.executor.update_count
+        self._updates_at_start = self._session.executor.plain.update_count
 
     def skip_steps(self) -> int:
         """Call this before each step. Return the number of steps that it has skipped."""
@@ -117,7 +117,8 @@ class FastForward:
         self._observe_schedulers()
         trained = progress.step - self._trained_since
         knows_pace = (
-            self._has_skipped or self._session.executor.update_count >= self._updates_at_start + 2
+            self._has_skipped
+            or self._session.executor.plain.update_count >= self._updates_at_start + 2
         )
         if trained < (TRAINED_STEPS if knows_pace else _MAX_STEPS_FOR_PACE):
             return 0

@@ -42,7 +42,7 @@ WARNING_SOURCES = {
     STALE_LENGTH: None,
     SCHEDULE_LENGTH: None,
     MISSING_WORKERS: "warn_about_missing",
-    "shoal.fleet.fleet": "_updates",
+    "shoal.fleet.updates": None,
 }
 """The loggers that warn about a resize, each with the function that does so if it has other warnings too."""
 

@@ -23,6 +23,7 @@ from shoal.check import digests
 from shoal.check.across_sizes import HELD_POLICIES
 from shoal.check.resize_worker import ResizeWorker
 from shoal.check.trace import Row, TraceWriter, read_trace
+from shoal.fleet.batch_loop import BatchLoop
 from shoal.fleet.batches.source import BatchSource
 from shoal.fleet.checks.hold_option import can_split_batch, has_own_data, name_hold_option
 from shoal.fleet.default_group.registration import list_early_reads
@@ -163,7 +164,9 @@ class FleetTracer:
             is_stream=settings.is_stream,
             has_own_data=has_own_data(source),
             # Unlike an adapter, fleet.batches and fleet.steps take their position from the run alone.
-            has_adapter=not any(frame.f_code is Fleet._batches.__code__ for frame in list_frames()),
+            has_adapter=not any(
+                frame.f_code is BatchLoop.iterate.__code__ for frame in list_frames()
+            ),
             given_seed=session.worker_state.given_seed,
             script_seed=torch.initial_seed(),
         )

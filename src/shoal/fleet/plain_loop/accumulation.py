@@ -28,7 +28,7 @@ class Accumulation:
 
     def count_step(self, step: TrainingStep, *, has_update: bool) -> None:
         """Call it after a commit, which covers the deferred steps too."""
-        counts, deferred = self._state.counts, self._executor.deferred
+        counts, deferred = self._state.counts, self._executor.plain.deferred
         counts.steps_without_update += len(deferred)
         counts.pending_samples += sum(plan.global_batch for plan in deferred)
         if has_update:
@@ -45,7 +45,7 @@ class Accumulation:
     def _compare_accumulation(self, *, has_update: bool) -> None:
         """A counter that has missed an interruption makes the next update early or late."""
         counts = self._state.counts
-        counts.pending_steps += len(self._executor.deferred)
+        counts.pending_steps += len(self._executor.plain.deferred)
         is_due = counts.pending_steps == counts.accumulated_steps
         is_regular = counts.accumulated_steps > 0 and is_due == has_update
         if self.is_count_lost and not is_regular:

@@ -109,7 +109,7 @@ class ManualSteps:
         shares = step.plan.counted_shares
         index = min(step.backward_calls, len(step) - 1)
         weight = len(shares) / sum(share > index for share in shares)
-        with self._executor.sharded_pass(is_muted=index >= len(step) - step.plan.fillers):
+        with self._executor.plain.sharded_pass(is_muted=index >= len(step) - step.plan.fillers):
             (loss * weight).backward(retain_graph=retains_graph, inputs=inputs)
 
     def _average(self) -> None:
@@ -159,10 +159,10 @@ class ManualSteps:
         if step is not None and step.state is StepState.REDUCED:
             is_first = not executor.reducer.is_released
             if not self._state.has_tried_update:
-                executor.await_update()
+                executor.plain.await_update()
             if step.commit():
                 self._state.counts.extra_batches += len(step) - 1
-                self._state.counts.steps_without_update += len(executor.deferred)
+                self._state.counts.steps_without_update += len(executor.plain.deferred)
             else:
                 if is_first and not self._undo.is_due:
                     self._undo.warn_about_repeat("before its second backward pass or its closure")

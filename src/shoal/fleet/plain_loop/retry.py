@@ -32,8 +32,8 @@ def can_retry_in_place(loop: TrainingLoop, step: TrainingStep) -> bool:
     return (
         awaits_replacement
         and set(step.plan.all_shares) == {1}  # The reducer keeps the gradients of one pass.
-        and not executor.retains_graph  # A second pass may follow.
-        and not executor.depends_on_peers
+        and not executor.plain.retains_graph  # A second pass may follow.
+        and not executor.plain.depends_on_peers
     )
 
 
@@ -45,7 +45,7 @@ def retry_in_place(loop: TrainingLoop, failed: TrainingStep, loss: Tensor) -> Tr
     """
     session = loop.session
     executor = session.executor
-    contribution = executor.take_contribution()
+    contribution = executor.plain.take_contribution()
     rates = executor.rates.capture()
     # Keep what the body has done so far. The loop's own part holds the failed exchange's `p.grad`.
     parts = session.rollback.copy_parts(lambda part: part.name != PLAIN_LOOP)
@@ -58,7 +58,7 @@ def retry_in_place(loop: TrainingLoop, failed: TrainingStep, loss: Tensor) -> Tr
     next(step.micro_batches)  # A step accepts a backward pass only for a fetched batch.
     session.worker_state.load_changed_parts(unstage(parts))
     executor.rates.restore(rates)
-    executor.repeat_contribution(contribution)
+    executor.plain.repeat_contribution(contribution)
     session.rank_state.publish_before_commit()
     step.backward(loss.detach().requires_grad_())  # Only the loss's value is used.
     return step

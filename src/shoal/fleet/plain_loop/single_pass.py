@@ -5,7 +5,7 @@ As under DDP, ``backward()`` returns with the mean gradient added to ``p.grad``.
 are therefore equal on all workers, and are carried as the weights are.
 
 A backward pass under ``no_sync()`` is *local*: it only adds to this worker's ``p.grad``, and the next averaged
-pass sends the sum. A step that had only local passes is deferred (:mod:`shoal.fleet.step.executor`), so a whole
+pass sends the sum. A step that had only local passes is deferred (:mod:`shoal.fleet.step.plain`), so a whole
 accumulation is committed or undone at once. Whatever needs a commit sooner, such as the end of an epoch, an
 evaluation or a stop, averages the local gradients first.
 
@@ -86,7 +86,7 @@ class SinglePassSteps:
         if not self._state.has_local_gradients:
             self._begin_local_passes()
         self._state.add_loss(loss)
-        self._executor.backward_locally(loss, retains_graph=retains_graph)
+        self._executor.plain.backward_locally(loss, retains_graph=retains_graph)
         self._loop.generators.start_update()
 
     def _begin_local_passes(self) -> None:
@@ -108,7 +108,7 @@ class SinglePassSteps:
         """
         self._state.stage = Stage.AVERAGED_PASS
         if ends_early:
-            self._executor.end_early()
+            self._executor.plain.end_early()
         loss = torch.zeros((), device=self._session.device, requires_grad=True).clone()
         self.backward(step, loss, retains_graph=False, may_retry=not ends_early)
 
@@ -122,7 +122,7 @@ class SinglePassSteps:
             executor.stop_measuring_noise()
         self._held_batch.check_shared_parts()
         if self._state.has_local_gradients:  # Report the mean over the steps.
-            loss.detach().copy_(self._state.add_loss(loss) / (len(executor.deferred) + 1))
+            loss.detach().copy_(self._state.add_loss(loss) / (len(executor.plain.deferred) + 1))
             self._state.unreported_loss = None
         elif not executor.reducer.set_aside():  # The script has cleared what it had accumulated.
             self._state.counts.pending_samples = 0
@@ -239,15 +239,15 @@ class SinglePassSteps:
                     "without scheduler_steps=",
                     "and accumulate with local_batch=",
                 )
-            executor.plan_update(update, counts.pending_samples)
+            executor.plain.plan_update(update, counts.pending_samples)
         # A script may count its tokens over an accumulation, or multiply by the world size at its end.
         source = self._session.epochs.source
         is_in_split_update = update is None and source is not None and source.batching.is_split
         delays_resize = is_in_split_update and counts.pending_steps < _MAX_STEPS_BEFORE_RESIZE
         if delays_resize:
-            executor.ignore_world_flags()
+            executor.plain.ignore_world_flags()
         if update is None and not self._state.has_tried_update:
-            executor.await_update()
+            executor.plain.await_update()
         self._undo.publish_before_commit()
         if not step.commit():
             return False
@@ -288,7 +288,7 @@ class SinglePassSteps:
         self._state.counts.has_skipped = True
         self._state.pass_batch(step, None)
         is_reduced = step.state is StepState.REDUCED and self._executor.wait()
-        if is_reduced and self._executor.summed_weight:
+        if is_reduced and self._executor.attempt.summed_weight:
             raise UsageError(
                 "loss.backward() was not called for a batch that other workers or micro-batches "
                 "trained. Skip a batch on all workers or on none, as under DDP."

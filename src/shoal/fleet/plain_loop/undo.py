@@ -76,7 +76,9 @@ class BatchUndo:
             self.copy_state(gradients)
         executor.other_modules.fill_missing()
         # A peer that has ended an accumulation early is past its loop body too.
-        self._session.steps.continue_failed(is_alone=may_peers_retry or executor.was_ended_early)
+        self._session.steps.continue_failed(
+            is_alone=may_peers_retry or executor.plain.was_ended_early
+        )
 
     def copy_state(self, gradients: list[Tensor | None]) -> None:
         """Copy the state with the gradients before this batch, and leave the script ``gradients``."""

@@ -6,7 +6,7 @@ import logging
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -21,37 +21,31 @@ from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.base_weights import BaseWeights, fill_base_weights
 from shoal.fleet.checkpoint.frozen import copy_snapshot, list_frozen
-from shoal.fleet.checkpoint.resharding import Layout, split_like
+from shoal.fleet.checkpoint.resharding import Layout
 from shoal.fleet.optim.optimizer import rename_parameters
-from shoal.fleet.optim.scaling import read_settings
-from shoal.fleet.optim.scheduler_roles import has_scheduler_members, is_scheduler
-from shoal.fleet.optim.schedulers import unwrap_scheduler
+from shoal.fleet.recovery.object_parts import make_part
+from shoal.fleet.recovery.own_buffers import BUFFERS, OwnBuffers
+from shoal.fleet.recovery.setup_comparison import RATES, SetupComparison, StateSettings
 from shoal.fleet.state.attributes import ChangedAttributes, rename_attributes
 from shoal.fleet.state.model import ModelState, check_unchanged, rename_model_entries
-from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
+from shoal.fleet.state.parts import Origin, Part, PartList, Stateful, save_parts
 from shoal.fleet.state.plain_values import InPlaceState
 from shoal.fleet.state.progress import EvaluationState, TrainingProgress
-from shoal.fleet.state.scheduler_state import SchedulerState, mark_complete
 from shoal.fleet.state.staging import Staging, unstage
 from shoal.fleet.state.weights import (
     WeightOverlay,
-    find_copied_parameter,
     name_parameters,
 )
 from shoal.fleet.state.wrapper_names import WrapperNames
-from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.rank_buffers import RankBuffers
 from shoal.migrate.states import FORMAT
-from shoal.scaling.unscaled import Unscaled
 
 logger = logging.getLogger(__name__)
 
 PLAIN_LOOP = "plain loop"
 """The registered name of a plain loop's gradients and loss scale."""
 _ATTRIBUTES = "shoal.attributes"
-_BUFFERS = "shoal.buffers"
-_RATES = "shoal.rates"
 
 
 class CheckpointSource(Protocol):
@@ -73,25 +67,6 @@ class CheckpointSource(Protocol):
         ...
 
 
-@dataclass(frozen=True, kw_only=True)
-class StateSettings:
-    """What decides how a worker's state starts and loads.
-
-    Attributes:
-        device: The worker's, to which the parts' GPU tensors return. FSDP may keep parameters on the host.
-        keeps_lr: Whether a resume keeps the run's base rates instead of taking the optimizer's.
-        given_seed: The seed that the run must have. With None, the worker that starts the run decides.
-        first_seed: The seed of an earlier start of the run, which may have left no checkpoint.
-        compared: The settings in which a joiner must equal its peers.
-    """
-
-    device: torch.device
-    keeps_lr: bool
-    given_seed: int | None
-    first_seed: int | None
-    compared: dict[str, Any]
-
-
 class WorkerState:
     """Implements :class:`shoal.distributed.base.StateHolder` over a model and its optimizer.
 
@@ -102,8 +77,6 @@ class WorkerState:
         base: The frozen weights that a state leaves out if its reader has them.
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
-        explains_rates: Whether it is expected that the script's rates differ from the run's.
-        own_statistics: Those running statistics in shared parts that belong to this rank.
         parts: Everything but the progress, the model and the optimizer.
     """
 
@@ -126,15 +99,14 @@ class WorkerState:
         self._fleet_resumed_at = -1
         self._checkpoints = checkpoints
         self.settings = dict(settings.compared)
-        self.keeps_lr = settings.keeps_lr
-        self.explains_rates: Callable[[list[float], list[float]], bool] = lambda own, saved: False
         self.given_seed = settings.given_seed
         self.first_seed = settings.first_seed
         self._batching: dict[str, Any] | None = None
         self._peers_batching: dict[str, Any] | None = None
         self.attributes = ChangedAttributes()
         self.parts = PartList()
-        self.own_statistics: list[RunningStatistics] = []
+        self.own_buffers = OwnBuffers(executor, self.parts)
+        self.setup = SetupComparison(executor, self.parts, settings)
         self._add_model_parts()
         self.announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
@@ -162,7 +134,7 @@ class WorkerState:
         # The rates undo repeated code themselves.
         load_rates = self.executor.rates.load_state_dict
         self.parts.add(
-            Part(_RATES, self._save_rates, load_rates, origin=Origin.MODEL, is_undone=False)
+            Part(RATES, self._save_rates, load_rates, origin=Origin.MODEL, is_undone=False)
         )
 
     def _save_rates(self) -> dict[str, Any]:
@@ -198,61 +170,10 @@ class WorkerState:
             UsageError: The name is taken, the object has no serializable state, or it cannot be per rank.
         """
         self.parts.check_name(name)
-        if not (hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")):
-            raise UsageError(
-                f"Cannot register {name!r}: {type(obj).__name__} has no state_dict() and "
-                f"load_state_dict(). Pass two functions instead: fleet.register({name!r}, save=..., "
-                "load=...)."
-            )
-        if (
-            per_rank
-            and isinstance(obj, torch.nn.Module)
-            and self.executor.other_modules.averages(obj)
-        ):
-            raise UsageError(
-                f"Cannot register {name!r} with per_rank=True: DistributedDataParallel averages its "
-                "gradients, so every rank needs the same weights. Register it without per_rank."
-            )
-        if self._is_carried_as_scheduler(unwrap_scheduler(obj), per_rank=per_rank):
-            # The rates copy a scheduler of the fleet's optimizer together with its groups.
-            options["is_copied_each_step"] = not self.executor.rates.track(name, obj)
-            obj = SchedulerState(obj, per_rank=per_rank)
-        if name.startswith("shoal."):
-            options |= {"origin": Origin.PROTOCOL, "is_undone": False}
-        ownership = Ownership.RANK if per_rank else Ownership.SHARED
-        part = Part.from_object(name, obj, ownership=ownership, **options)
-        if not type(obj).__module__.startswith("shoal."):
-            part = self._encode_part(part)
-        if not part.runs_hooks:
-            copy_to_host(part.save(), f"register({name!r})", copy=lambda tensor: tensor)
-            part = self._split_on_load(part)
+        part = make_part(self.executor, self.device, name, obj, per_rank=per_rank, **options)
         self.parts.add(part)
         if self.is_training:
             self._watch_attributes(part)
-
-    def _is_carried_as_scheduler(self, obj: Any, *, per_rank: bool) -> bool:
-        if has_scheduler_members(obj) and not isinstance(obj, torch.optim.lr_scheduler.LRScheduler):
-            # The rates would give every rank the same state.
-            is_tracked = obj.optimizer in self.executor.rates.finder.handles
-            if (per_rank and is_tracked) or getattr(obj, "differs_by_worker", False):
-                return False
-        return is_scheduler(obj)
-
-    def _encode_part(self, part: Part) -> Part:
-        finder = self.executor.rates.finder
-        model = self._model.module
-        device = self.device
-        if not has_scheduler_members(part.source):
-            return part.encoded([model, *finder.handles], device)
-        finder.ordinary[part.name] = part.source
-        return mark_complete(part.encoded([*model.modules(), *finder.handles], device), part)
-
-    def _split_on_load(self, part: Part) -> Part:
-        """An unsharded run's tensors arrive whole if the part did not have them when they were read."""
-        if (sharded := self.executor.sharded) is None:
-            return part
-        layout = Layout(sharded.shard, sharded.replica_size)
-        return replace(part, load=lambda state: part.load(split_like(state, part.save(), layout)))
 
     def _watch_attributes(self, part: Part) -> None:
         obj = part.source
@@ -485,7 +406,7 @@ class WorkerState:
         self.executor.reshard()
         state = dtensors.unpack(state)
         if state["base"] or self.base.found_late:
-            self._warn_if_base_changed(state["base"])
+            _warn_if_base_changed(self.base, self._model.module, state["base"], self.progress.step)
         with self.base.loading(state["model"]):
             self._model.undo(state)
         managed = self.executor.managed_optimizer
@@ -495,26 +416,6 @@ class WorkerState:
             managed.load_state_dict(dtensors.unpack(unstage(saved)), [])
         if state["trainable"] is not None:
             self._model.set_trainable(state["trainable"])
-
-    def _warn_if_base_changed(self, names: list[str]) -> None:
-        unchanged = self.base.list_unchanged_in_step(
-            self._model.module.state_dict(), self.progress.step
-        )
-        if changed := sorted(set(names).difference(unchanged)):
-            logger.warning(
-                "The frozen weight %s changed for the first time in code that runs twice at step %d. "
-                "That one change is not undone.",
-                changed[0],
-                self.progress.step,
-            )
-        if self.base.found_late:
-            logger.warning(
-                "The frozen weight %s has been written through .data. Before shoal found that, it did "
-                "not undo such writes in code that ran twice. Write to the weight itself, under "
-                "torch.no_grad().",
-                self.base.found_late[0],
-            )
-            self.base.found_late.clear()
 
     def load_changed_parts(self, states: Mapping[str, Any]) -> None:
         """Load some parts into a worker that is training, and leave those alone that are equal."""
@@ -589,9 +490,9 @@ class WorkerState:
         # parts, which these three options mark, are schedulers and a framework's state.
         declared = [p for p in self.parts.list_shared(Origin.SCRIPT) if p.on_unequal is None]
         names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
-        with self._keeping_own_buffers():
+        with self.own_buffers.keeping():
             self.load_changed_parts({k: v for k, v in state["extra"].items() if k in names})
-            has_undone = self._model.undo_setup(self._put_own_frozen_buffers(state), versions)
+            has_undone = self._model.undo_setup(self.own_buffers.put_frozen(state), versions)
         if has_undone:
             # A joiner repeats the set-up of the run's start. A resume may have been given new weights.
             report = logger.warning if self.is_resumed else caveats.info
@@ -616,21 +517,23 @@ class WorkerState:
         )
         state = self._match_wrappers(state)
         executor, progress = self.executor, self.progress
-        self._check_seed(state)
+        self.setup.check_seed(state)
         self._model.match(state)
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
-        self._check_scaling(state, from_peer=from_peer)  # Its default follows from the settings.
+        self.setup.check_scaling(
+            state, from_peer=from_peer
+        )  # Its default follows from the settings.
         missing_groups = self._find_missing_groups(state)
         if from_peer and progress.commits < 0 and not state["progress"]["step"]:
-            self._warn_about_copies(state["model"])
+            self.setup.warn_about_copies(state["model"], self._save_without_hooks())
         is_initial = not state["progress"]["step"]
         # A new worker gets its rank's buffers later, if that rank has existed before.
         has_own_buffers = progress.commits >= 0 or is_initial
         executor.buffers.start_copying(set(state["copied_buffers"]))
         if has_own_buffers:
-            state = self._put_own_frozen_buffers(state)
-        with self._keeping_own_buffers(has_own=has_own_buffers), self.base.loading(state["model"]):
+            state = self.own_buffers.put_frozen(state)
+        with self.own_buffers.keeping(has_own=has_own_buffers), self.base.loading(state["model"]):
             self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
         known_groups = len(executor.base_lrs)
         has_resumed_itself = bool(executor.optimizer.state)
@@ -648,7 +551,7 @@ class WorkerState:
         progress.load_state_dict(state["progress"])
         self.begun_epoch = state["begun_epoch"]
         executor.load(state, from_peer=from_peer)
-        self._adopt_base_lrs(
+        self.setup.adopt_base_lrs(
             state, known_groups, from_peer=from_peer, has_resumed_itself=has_resumed_itself
         )
         # A peer runs the same script, so its frozen layers are right. A checkpoint's may be outdated by an
@@ -669,7 +572,7 @@ class WorkerState:
         self._healed_for = (str(state["coming"]), progress.lineage)
         self._fleet_resumed_at = progress.step if state["resumed"] else -1
         self.evaluation.load_state_dict(state["evaluation"])
-        with self._keeping_own_buffers(has_own=has_own_buffers):
+        with self.own_buffers.keeping(has_own=has_own_buffers):
             self.parts.load(state["extra"], are_initial=is_initial and self.begun_epoch < 0)
 
     def _match_wrappers(self, state: Any) -> Any:
@@ -692,87 +595,8 @@ class WorkerState:
         """
         executor = self.executor
         executor.buffer_sync.give_to_ranks()
-        self.register(_BUFFERS, RankBuffers(executor.norm, executor.buffers), per_rank=True)
-        self.parts.on_added.append(self._give_statistics_to_ranks)
-
-    def _give_statistics_to_ranks(self, part: Part) -> None:
-        if not (part.is_shared and isinstance(part.source, torch.nn.Module)):
-            return
-        statistics = RunningStatistics(part.source)
-        if statistics.size:
-            self.own_statistics.append(statistics)
-            self.parts.add(
-                Part(
-                    f"{_BUFFERS}.{part.name}",
-                    save=statistics.copy_values,
-                    load=lambda values: statistics.load_values(*values),
-                    ownership=Ownership.RANK,
-                    origin=Origin.PROTOCOL,
-                    is_undone=False,
-                )
-            )
-
-    def _put_own_frozen_buffers(self, state: Any) -> Any:
-        """Keep a load from writing to this rank's frozen buffers, of which there is no copy to restore."""
-        frozen = self.executor.buffers.list_frozen()
-        if not (frozen and self.executor.buffer_sync.are_per_rank):
-            return state
-        entries = self._model.module.state_dict(keep_vars=True).items()
-        own = {name: v for name, v in entries if isinstance(v, torch.Tensor) and v in frozen}
-        return {**state, "model": {**state["model"], **own}}
-
-    @contextmanager
-    def _keeping_own_buffers(self, *, has_own: bool = True) -> Iterator[None]:
-        """Enclose the loading of shared state, which holds another rank's buffers."""
-        if not (has_own and self.executor.buffer_sync.are_per_rank):
-            yield
-            return
-        saved = [(each, each.copy_values()) for each in self.own_statistics]
-        with self.executor.buffers.preserved():
-            yield
-        for statistics, values in saved:
-            statistics.load_values(*values)
-
-    def _warn_about_copies(self, initial: Mapping[str, Any]) -> None:
-        """DDP replaces the weights when it wraps the model, so a later copy has rank 0's there."""
-        script = self.executor.rates.script
-        carried = (each for each in self.parts.list_objects() if isinstance(each, torch.nn.Module))
-        ignored = [
-            *list_tensors(self._save_without_hooks()),
-            *(p for m in carried for p in m.parameters()),
-        ]
-        if name := find_copied_parameter(
-            self._model.module,
-            initial,
-            lambda: script.reach(script.list_values(), 3),
-            ignored=ignored,
-        ):
-            logger.warning(
-                "This worker initialized %s differently from rank 0, and the script holds a copy of "
-                "it, as in a target network or an EMA. The copy keeps this worker's values. Pass it to "
-                "fleet.register() before the loop, or build the model from one seed on all workers.",
-                name,
-            )
-
-    def _check_seed(self, state: Mapping[str, Any]) -> None:
-        progress = TrainingProgress()
-        progress.load_state_dict(state["progress"])
-        if self.given_seed not in (None, progress.seed):
-            raise UsageError(
-                f"The seed is {self.given_seed} here, but {progress.seed} in the run's state. Pass the "
-                "run's seed on all workers, or omit seed= to accept it."
-            )
-
-    def _check_scaling(self, state: Mapping[str, Any], *, from_peer: bool) -> None:
-        scaling, rule = self.executor.scaling, self.executor.rule
-        if scaling.is_default:  # A run that has trained without it goes on so.
-            rule = Unscaled()
-        # A resume may end the default rule, as by holding the batch. A joiner must have its peers'.
-        ends_default = not from_peer and rule == Unscaled()
-        takes_default = state["rule"]["is_default"] and (scaling.is_default or ends_default)
-        if not (scaling.is_imposed or takes_default):
-            check_unchanged("scaling rule", rule.name, state["rule"]["name"])
-            check_unchanged("scaling configuration", read_settings(rule), state["rule"]["settings"])
+        self.register(BUFFERS, RankBuffers(executor.norm, executor.buffers), per_rank=True)
+        self.parts.on_added.append(self.own_buffers.give_statistics_to_ranks)
 
     def _find_missing_groups(self, state: Mapping[str, Any]) -> list[list[int]]:
         """Check the optimizer, and return the groups that the run has added and this worker has not."""
@@ -786,45 +610,26 @@ class WorkerState:
         check_unchanged("optimizer (kind and group sizes)", own, state["optimizer_kind"])
         return missing
 
-    def _adopt_base_lrs(
-        self,
-        state: Mapping[str, Any],
-        known_groups: int,
-        *,
-        from_peer: bool,
-        has_resumed_itself: bool,
-    ) -> None:
-        """Take the run's initial rates. Warn if the user may have chosen others for a resume.
 
-        Args:
-            has_resumed_itself: whether the script has loaded a state, and so a later rate, into its optimizer.
-        """
-        base_lrs, saved = self.executor.base_lrs, state["base_lrs"]
-        base_lrs[known_groups : len(saved)] = saved[known_groups:]
-        own = base_lrs[: len(saved)]
-        if own == saved:
-            return
-        if not (from_peer or self.keeps_lr):
-            step = self.progress.step
-            logger.warning("The base lr changes from %s to %s at step %d.", saved, own, step)
-            return
-        base_lrs[: len(saved)] = saved
-        if self.explains_rates(own, saved):
-            return
-        outcome = f"The run keeps {saved}."
-        rates = state["extra"][_RATES]["now"]
-        is_written_by_loop = rates["is_user_owned"] and not rates["schedulers"]
-        if is_written_by_loop:  # It may never have trained at its initial rate.
-            latest = [float(group.get("lr") or 0) for group in rates["groups"]]
-            outcome = f"The run continues with {latest}, until the script sets another."
-        if from_peer or (is_written_by_loop and has_resumed_itself):
-            caveats.info("Ignored the optimizer's lr %s. %s", own, outcome)
-        else:
-            logger.warning(
-                "Ignored the optimizer's lr %s. %s To change it, pass keep_lr=False to shoal.init.",
-                own,
-                outcome,
-            )
+def _warn_if_base_changed(
+    base: BaseWeights, model: torch.nn.Module, names: list[str], step: int
+) -> None:
+    unchanged = base.list_unchanged_in_step(model.state_dict(), step)
+    if changed := sorted(set(names).difference(unchanged)):
+        logger.warning(
+            "The frozen weight %s changed for the first time in code that runs twice at step %d. "
+            "That one change is not undone.",
+            changed[0],
+            step,
+        )
+    if base.found_late:
+        logger.warning(
+            "The frozen weight %s has been written through .data. Before shoal found that, it did "
+            "not undo such writes in code that ran twice. Write to the weight itself, under "
+            "torch.no_grad().",
+            base.found_late[0],
+        )
+        base.found_late.clear()
 
 
 def _select_groups(optimizer: Mapping[str, Any]) -> dict[str, Any]:

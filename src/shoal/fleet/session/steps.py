@@ -107,7 +107,7 @@ class StepTracker:
         """Open a step whose exchange also commits the open one."""
         self.plan = plan
         self.upcoming = upcoming
-        self._executor.continue_with(plan)
+        self._executor.plain.continue_with(plan)
         self.place = ScriptPlace.AFTER_DEFERRED_STEP
 
     @property

@@ -129,6 +129,11 @@ class WorkerSession:
             checkpoints.long_operation = recorder.busy
 
     @property
+    def has_default_group(self) -> bool:
+        """Whether the workers step together, as the ranks of ``shoal.init_process_group()``."""
+        return self.executor.collectives is not None and self.rounds is None
+
+    @property
     def membership(self) -> Membership | None:
         return self.member.membership
 

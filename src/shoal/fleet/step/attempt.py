@@ -118,6 +118,13 @@ class StepAttempt:
         weight = self.summed_weight
         return self.sums.loss / weight if weight else math.nan
 
+    @property
+    def do_all_workers_update(self) -> bool:
+        """In a plain loop, only the workers that run the script's body call its optimizer."""
+        if not self.style.is_plain:
+            return True
+        return self.update is not None and not self.plan.has_idle_workers
+
     def find_plain_scale(self, replica_size: int) -> float:
         """Return the factor that gives a plain loop's own gradients the magnitudes that they have in DDP.
 

@@ -124,11 +124,11 @@ class LocalStepExecutor(StepExecutor):
         super().begin(plan)
         if len(plan.micro_batches) == 1:
             self.reducer.skip_copy()
-        self._attempt.at = replace(self._attempt.at, global_batch=self.effective_batch)
+        self.attempt.at = replace(self.attempt.at, global_batch=self.effective_batch)
 
     def note_reduced_gradients(self, *, are_finite: bool) -> None:
         """Under loss scaling, let the exchanged gradients decide about an overflow, so that all agree."""
-        self._attempt.has_overflowed = not are_finite
+        self.attempt.has_overflowed = not are_finite
 
     def finish(self) -> CommittedStep | None:
         """Commit or skip the step. Return None if its gradient exchange was aborted."""
@@ -140,12 +140,6 @@ class LocalStepExecutor(StepExecutor):
         self._roll_back(is_retried=skipped is None)
         return skipped
 
-    def _count_accumulated(self, samples: int) -> None:
-        """``samples`` are those of all workers, and the scaling rule sees only this update's."""
-        super()._count_accumulated(
-            samples * self.effective_batch // self._attempt.plan.global_batch
-        )
-
     @property
     def _may_defer_loss(self) -> bool:
         return self.reduce is None  # Peers would receive the gradients of a non-finite loss.
@@ -154,24 +148,24 @@ class LocalStepExecutor(StepExecutor):
         is_finite = super()._reduce()
         if self.reduce is None:
             return is_finite
-        loss = self._attempt.mean_loss if self.summed_weight else 0.0
-        reduced = self.reduce(loss if is_finite else math.nan, self.summed_weight)
+        loss = self.attempt.mean_loss if self.attempt.summed_weight else 0.0
+        reduced = self.reduce(loss if is_finite else math.nan, self.attempt.summed_weight)
         self._on_wait(False)
         return reduced
 
     def _skip(self) -> CommittedStep:
-        factors = self.update.find_factors(self._attempt.at)
+        factors = self.update.find_factors(self.attempt.at)
         lr = self.rates.unscaled()[0] * factors.schedule * factors.multiplier
         parent_row = self.progress.row
         self.progress.commit(token="")
         return CommittedStep(
-            plan=self._attempt.plan,
+            plan=self.attempt.plan,
             loss=math.nan,
-            weight=self.summed_weight,
+            weight=self.attempt.summed_weight,
             lr=lr,
             lr_target=lr,
             multiplier=factors.multiplier,
             ramp_end=None,
             parent_row=parent_row,
-            awaits_update=self._attempt.awaits_update,
+            awaits_update=self.attempt.awaits_update,
         )

@@ -7,39 +7,31 @@ import logging
 import math
 import shutil
 import sys
-import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
-from fractions import Fraction
 from functools import partial
 from pathlib import Path
 from typing import Any
-from weakref import WeakSet
 
 import accelerate.accelerator
+import torch
 from accelerate.data_loader import DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import SCALER_NAME, DistributedType
-from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch import Tensor
 from torch.utils.data import DataLoader
 
 from shoal._support import private_names
 from shoal._support.dtensors import is_sharded
-from shoal._support.patches import Patch
 from shoal._support.trees import walk
 from shoal._support.worker_env import worker_env
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
-from shoal.fleet.adapter_interface import AdapterInterface
 from shoal.fleet.fleet import Fleet
-from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.state.packing import PackedState, capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
-from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.frameworks.attributes import patching
 from shoal.frameworks.start import count_start_workers, is_first_worker, may_join_a_run
 from shoal.ports.accelerate.collectives import (
@@ -47,18 +39,16 @@ from shoal.ports.accelerate.collectives import (
     concatenate_gathered,
     redirect_functions,
 )
-from shoal.ports.accelerate.evaluation import EvaluationRounds
-from shoal.ports.accelerate.manual_updates import ManualUpdates, needs_closure
+from shoal.ports.accelerate.manual_updates import needs_closure
 from shoal.ports.accelerate.models import align_mapped_weights, join_modules, keeping_weights
 from shoal.ports.accelerate.partial_state import report_ranks
+from shoal.ports.accelerate.passes import LoaderPasses
+from shoal.ports.accelerate.prepared import Prepared, watch_zero_grad
 from shoal.ports.accelerate.rank_entries import SaveHooks
 from shoal.ports.accelerate.refusals import refuse
 from shoal.ports.accelerate.run import AcceleratorRun, close_unless_sharded
-from shoal.ports.accelerate.schedules import convert_lambdas, is_ambiguous
+from shoal.ports.accelerate.run_length import equals_epochs, keep_schedules, warn_if_break_is_early
 from shoal.ports.accelerate.sharding.model import (
-    end_evaluation,
-    shard_model,
-    shard_optimizer,
     sharded_by_adapter,
 )
 from shoal.ports.accelerate.sharding.unsharding import unshard
@@ -68,6 +58,7 @@ from shoal.ports.accelerate.sharding.whole_state import (
     write_gathered,
     write_unsharded,
 )
+from shoal.ports.accelerate.steps import TrainingSteps
 from shoal.ports.accelerate.workers import Workers
 
 _log = logging.getLogger(__name__)
@@ -78,24 +69,8 @@ private_names.ACCELERATE.check()
 redirect_functions()
 report_ranks()
 
-_ZERO_GRAD = Patch(
-    "`torch.nn.Module.zero_grad`",
-    active="From the first use of an `Accelerator`'s fleet on",
-    purpose="Notes `set_to_none=False`, since the fleet clears the gradients before that call.",
-)
 # Save hooks usually write the trained weights. For more than this, not every worker should do that.
 _MAX_COMPARED_BYTES = 2**26
-_SAVE_CALL = (
-    "accelerator.save(state, path), or model.save_pretrained(directory, "
-    "is_main_process=accelerator.is_main_process, state_dict=accelerator.get_state_dict(model))"
-)
-_plain_zero_grad = nn.Module.zero_grad
-_keeping_zeros: WeakSet[nn.Module] = WeakSet()
-
-
-def _zero_grad(module: nn.Module, set_to_none: bool = True) -> None:
-    (_keeping_zeros.discard if set_to_none else _keeping_zeros.add)(module)
-    _plain_zero_grad(module, set_to_none)
 
 
 class Accelerator(FleetAccelerator):
@@ -137,7 +112,7 @@ class Accelerator(FleetAccelerator):
         )
         self.processes = count_start_workers()
         redirect_functions(self)
-        self._prepared = _Prepared()
+        self._prepared = Prepared()
         self._save_hooks: Mapping[int, Callable[..., None]] = {}
         self._load_hooks: Mapping[int, Callable[..., None]] = {}
         self._options = dict(shoal or {})
@@ -146,28 +121,23 @@ class Accelerator(FleetAccelerator):
         self._run: AcceleratorRun | None = None
         self._epochs: Generator[None] | None = None
         self._last_epoch: int | None = None
-        self._max_steps: int | None = None
-        self._is_epoch_open = False
-        self._has_broken_out = False
-        self._step: TrainingStep | None = None
-        self._step_batches = 0
-        self._scheduler_steps = 0
-        self._accumulates = False
-        self._rounds: EvaluationRounds | None = None
-        self._open_passes: list[_Pass] = []
+        self._passes = LoaderPasses(self)
+        self._steps = TrainingSteps(self, self._passes)
         self._last_rank = max(self.processes - 1, self.rank)
         self._tracker_settings: list[Any] | None = None
         self._missing_checkpoint: object = None
+        # Those that gather a sharded model, also after `end_training`.
+        self._joined_workers: Workers | None = None
         self._loaded_checkpoint: Path | None = None
         self._has_left_epochs = False
         self._while_whole = ExitStack()
-        self._is_fast_forwarding = False
 
     @property
     def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         """That of the start. In a split batch it is the present number, by which a loss may be scaled."""
-        if self._step is not None and self._run is not None and self._run.mode.is_split:
-            return self._run.count_shares(self._step)[1]
+        step = self._steps.step
+        if step is not None and self._run is not None and self._run.mode.is_split:
+            return self._run.count_shares(step)[1]
         return self.processes
 
     @property
@@ -198,16 +168,15 @@ class Accelerator(FleetAccelerator):
             raise UsageError(
                 "Pass the model, the optimizer and the training loader to accelerator.prepare() first."
             )
-        self._shard_trained_models()
+        prepared.shard_trained_models(self, self._shard_layers)
         run = AcceleratorRun(
             self._train_loader.loader, self.gradient_accumulation_steps, self._options
         )
         optimizers = [wrapper.optimizer for wrapper in prepared.optimizers]
         is_manual = len(optimizers) > 1 or needs_closure(optimizers[0])
         if not is_manual:
-            vars(prepared.optimizers[0]).update(commit=self._commit, scaler=None)
-            if nn.Module.zero_grad is not _zero_grad:
-                _ZERO_GRAD.set(nn.Module, "zero_grad", _zero_grad)
+            vars(prepared.optimizers[0]).update(commit=self._steps.commit, scaler=None)
+            watch_zero_grad()
         trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
         models = [m for m in prepared.models if not trained.isdisjoint(m.parameters())]
         joined = join_modules(models, optimizers)
@@ -223,47 +192,21 @@ class Accelerator(FleetAccelerator):
             moves_batches=self._train_loader.whole.device is not None,  # device_placement
         )
         self._run = run
+        self._steps.attach(run, prepared)
         for index, model in enumerate(prepared.models):
             if model not in models:
-                self._register(f"trainer.model.{index}", model)
+                _register(run, self.device, f"trainer.model.{index}", model)
         for index, obj in enumerate(prepared.custom):
-            self._register(f"trainer.custom.{index}", obj, may_differ=True)
+            _register(run, self.device, f"trainer.custom.{index}", obj, may_differ=True)
         return run
-
-    def _register(self, name: str, obj: Any, *, may_differ: bool = False) -> None:
-        try:
-            copy_to_host(obj.state_dict(), copy=lambda tensor: tensor)
-        except UsageError:
-            obj = PackedState(obj, self.device)
-        # Where ranks differ, the run keeps each one's entries, so the replica check need not warn.
-        on_unequal = (lambda _: None) if may_differ else None
-        AdapterInterface(self.fleet).session.worker_state.register(name, obj, on_unequal=on_unequal)
 
     # prepare()
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         """Prepare as Accelerate does. Under ``--replica-size``, shard the models that an optimizer trains."""
-        self._shard_trained_models(*args)
+        if self._run is None:
+            self._prepared.shard_trained_models(self, self._shard_layers, *args)
         return super().prepare(*args, **kwargs)
-
-    def _shard_trained_models(self, *new: Any) -> None:
-        if not worker_env.is_sharded_run or self._run is not None:
-            return
-        objects = [*self._prepared.models, *self._prepared.optimizers, *new]
-        optimizers = [one for one in objects if isinstance(one, Optimizer)]
-        trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
-        for model in objects:
-            if isinstance(model, nn.Module) and not trained.isdisjoint(model.parameters()):
-                uses_bf16 = self.mixed_precision == "bf16"
-                shard_model(
-                    model,
-                    self.device,
-                    self._shard_layers,
-                    uses_bf16=uses_bf16,
-                    save_call=_SAVE_CALL,
-                )
-        for optimizer in optimizers:
-            shard_optimizer(optimizer)
 
     def prepare_model(self, *args: Any, **kwargs: Any) -> Any:
         model, models = super().prepare_model(*args, **kwargs), self._prepared.models
@@ -271,7 +214,7 @@ class Accelerator(FleetAccelerator):
         if model not in models and self._epochs is None:
             models.append(model)
             if self._run is not None:
-                self._register(f"trainer.model.{len(models) - 1}", model)
+                _register(self._run, self.device, f"trainer.model.{len(models) - 1}", model)
         return model
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
@@ -304,32 +247,21 @@ class Accelerator(FleetAccelerator):
         refuse({name: (self._run, "Prepare it together with the optimizer.")})
         with patching(accelerate.accelerator, AcceleratedScheduler=_Scheduler):
             scheduler = super().prepare_scheduler(scheduler)
-        vars(scheduler)["count_steps"] = self._count_scheduler_steps
+        vars(scheduler)["count_steps"] = self._steps.count_scheduler_steps
         if scheduler not in self._prepared.schedulers:
             self._prepared.schedulers.append(scheduler)
         return scheduler
 
     def free_memory(self, *objects: Any) -> Any:
-        self._prepared = _Prepared(custom=self._prepared.custom)
+        self._prepared = Prepared(custom=self._prepared.custom)
         return super().free_memory(*objects)
-
-    def _count_scheduler_steps(self) -> int:
-        # Accelerate steps a scheduler once per process, also between epochs.
-        if self._step is None:
-            return self.processes if self._run is None else self._run.counter.planned_workers
-        if self._step.state is StepState.REDUCED and self._open().updates is None:
-            raise UsageError(
-                "scheduler.step() was called before optimizer.step(). shoal may have to repeat the "
-                "step, so call the scheduler after the optimizer."
-            )
-        return self._scheduler_steps
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Also give the objects' state to joiners, and keep it in the run's own checkpoints."""
         super().register_for_checkpointing(*objects)
         if self._run is not None:
             for index, obj in enumerate(objects, len(self._prepared.custom)):
-                self._register(f"trainer.custom.{index}", obj, may_differ=True)
+                _register(self._run, self.device, f"trainer.custom.{index}", obj, may_differ=True)
         self._prepared.custom += objects
         if self._run is not None:
             self._run.rank_entries.attach()
@@ -374,34 +306,39 @@ class Accelerator(FleetAccelerator):
             run.start_at(steps, start)
         run.join(missing_checkpoint=self._missing_checkpoint)
         given_steps = max_steps
-        if self._equals_epochs(run, total, max_steps):
+        if equals_epochs(self, run, total, max_steps):
             max_steps = None
         if self._epochs is None:
-            self._keep_schedules(run, total, max_steps)
-            self._rewind_files(run)
+            keep_schedules(self, self._prepared.schedulers, run, total, max_steps)
+            _rewind_files(run, self.project_configuration)
         self.workers = run.workers
         self.workers.shares = True
         self.has_read_whole = False
         redirect_functions(self)
         self.workers.on_rank_change = self._update_rank
         self._last_epoch = total and total - 1
-        self._max_steps = max_steps
+        self._steps.max_steps = max_steps
         # The generator outlives this one, so that a `break` is not taken for a worker's leave.
         self._epochs = run.epochs(total, max_steps)
+        self._joined_workers = run.workers
         for _ in self._epochs:
             self.workers.follow()
-            self._is_epoch_open = True
-            self._has_broken_out = False
+            self._steps.is_epoch_open = True
+            self._steps.has_broken_out = False
             try:
                 yield run.position.epoch
             except GeneratorExit:
                 self._has_left_epochs = True
                 raise
-            self._is_epoch_open = False
-            self._stop_after_break()
-            if self._has_broken_out and given_steps != max_steps:
-                self._warn_if_break_is_early(given_steps or 0, total or 0)
-            if self._has_broken_out and run.position.epoch != self._last_epoch and not given_steps:
+            self._steps.is_epoch_open = False
+            self._steps.stop_after_break()
+            if self._steps.has_broken_out and given_steps != max_steps:
+                warn_if_break_is_early(self, run.fleet, given_steps or 0, total or 0)
+            if (
+                self._steps.has_broken_out
+                and run.position.epoch != self._last_epoch
+                and not given_steps
+            ):
                 raise UsageError(
                     "The script broke out of the training loader and went on to the next epoch. To end "
                     "the run early, pass max_steps= to accelerator.epochs(). For shorter epochs, use "
@@ -410,300 +347,36 @@ class Accelerator(FleetAccelerator):
                 )
         self._while_whole = unshard(run, self._prepared.optimizers)
 
-    def _rewind_files(self, run: AcceleratorRun) -> None:
-        """Accelerate refuses to write a numbered checkpoint again, and the journal may not list it."""
-        run.files.begin()
-        project = self.project_configuration
-        if project.automatic_checkpoint_naming and self.project_dir is not None:
-            root = Path(self.project_dir, "checkpoints").resolve()
-            numbers = {p: p.name.removeprefix("checkpoint_") for p in root.glob("checkpoint_*")}
-            later = [p for p, n in numbers.items() if n.isdecimal() and int(n) >= project.iteration]
-            run.files.withdraw(later, root.parent)
-
     def _finish_epochs(self) -> None:
         """End the run if the script has broken out of the epochs. All workers must call it."""
-        self._stop_after_break()
+        self._steps.stop_after_break()
         if self._epochs is not None and self._epochs.gi_suspended:  # pyright: ignore
             self.fleet.stop()
             self._epochs.close()
             if sys.exception() is None:
                 self._while_whole = unshard(self._open(), self._prepared.optimizers)
 
-    def _equals_epochs(self, run: AcceleratorRun, total: int | None, max_steps: int | None) -> bool:
-        """Whether the step limit is that of all epochs, at the run's first size or at this launch's."""
-        if (
-            not (total and max_steps)
-            or run.counter.epoch_batches == math.inf
-            or run.mode.growth is not None
-        ):
-            return False
-        if max_steps == total * run.counter.epoch_steps:
-            return True
-        with patching(run.counter, planned_workers=self.processes):
-            return max_steps == total * run.counter.epoch_steps
-
-    def _warn_if_break_is_early(self, max_steps: int, epochs: int) -> None:
-        fleet = self.fleet
-        if fleet.step_count >= max_steps and fleet.epoch < epochs and self.is_main_process:
-            _log.warning(
-                f"The script ended the run with `break` after {fleet.step_count} steps, in epoch "
-                f"{fleet.epoch} of {epochs}. Its limit of {max_steps} steps holds only at its starting "
-                "size. Remove the `break`, and resume to train the rest."
-            )
-
-    def _keep_schedules(
-        self, run: AcceleratorRun, total: int | None, max_steps: int | None
-    ) -> None:
-        """Convert what the script has planned for this launch's size to the run's own plan."""
-        ratio = Fraction(self.processes, run.counter.planned_workers)
-        if max_steps is None:
-            ratio *= run.counter.reference_batches
-            with patching(run.counter, planned_workers=self.processes):
-                ratio /= run.counter.reference_batches
-        steps = max_steps or 0
-        if max_steps is None and total and run.counter.epoch_batches != math.inf:
-            steps = total * run.counter.epoch_steps
-        for wrapper in self._prepared.schedulers:
-            if not wrapper.step_with_optimizer:
-                continue
-            length = steps * run.counter.planned_workers
-            if is_ambiguous(wrapper.scheduler, float(ratio), length) and self.is_main_process:
-                _log.warning(
-                    "The run resumes at another size while its rate is constant. shoal assumes that the "
-                    "script multiplies its schedule's lengths by accelerator.num_processes. If they are "
-                    f"fixed, resume on {run.counter.planned_workers} worker(s), and then use `shoal resize`."
-                )
-            convert_lambdas(wrapper.scheduler, float(ratio))
-
-    def _stop_after_break(self) -> None:
-        """End the run after a ``break``. Only a later call shows that no exception caused it."""
-        if self._step is not None and self._has_broken_out and self._run is not None:
-            step, self._step = self._step, None
-            if self._run.updates is not None and self.sync_gradients:
-                self._run.updates.commit(step)
-            elif step.state is StepState.REDUCED:
-                step.commit()
-            step.abort()
-            self._run.fleet.stop()
-            self._run.fleet.begin_step(self._run.source)
-            self._run.workers.follow()
-
-    def _train(self, skip_batches: int) -> Iterator[Any]:
-        run = self._open()
-        self._is_epoch_open = False
-        self._end_evaluations()
-        run.start()
-        while step := run.fleet.begin_step(run.source):
-            run.workers.follow()
-            self._step = step
-            self._step_batches = run.counter.step_batches
-            self._scheduler_steps = 0
-            if run.position.batches < skip_batches * self.processes:
-                for _ in step.micro_batches:
-                    run.skip_on_all_workers(step)
-                self._commit()
-                continue
-            if run.updates is not None:
-                yield from self._train_manually(run, run.updates, step)
-                continue
-            for index, batch in enumerate(step.micro_batches):
-                self.sync_gradients = index == len(step) - 1
-                yield from self._yield_batch(batch)
-                if step.backward_calls == index and self._is_fast_forwarding:
-                    # The script passes over the batches that its checkpoint has trained.
-                    run.skip_on_all_workers(step)
-                    self._commit()
-                elif step.backward_calls == index:
-                    raise UsageError(
-                        "accelerator.backward() was not called for a batch of the training loader, which "
-                        "is the first loader that prepare() got. Pass that one first. To resume in "
-                        "the middle of an epoch, use accelerator.skip_first_batches()."
-                    )
-            if step.state is not StepState.ENDED:
-                raise UsageError(
-                    "optimizer.step() was not called for a batch. Call it for every batch, and to "
-                    "accumulate gradients, pass gradient_accumulation_steps= to the Accelerator."
-                )
-        self._step = None
-        self.sync_gradients = True
-        run.workers.follow()
-
-    def _yield_batch(self, batch: Any) -> Iterator[Any]:
-        try:
-            yield batch
-        except GeneratorExit:
-            self._has_broken_out = True
-            raise
-        self._end_evaluations()
-
-    def _train_manually(
-        self, run: AcceleratorRun, updates: ManualUpdates, step: TrainingStep
-    ) -> Iterator[Any]:
-        """Commit after the loop's body, since any number of optimizer steps may come before that."""
-        updates.begin(step)
-        reference_steps = 1 if self._max_steps else run.preview_advance(self._step_batches)
-        for index, batch in enumerate(step.micro_batches):
-            self.sync_gradients = index == len(step) - 1
-            self._scheduler_steps = (
-                run.counter.planned_workers * reference_steps * self.sync_gradients
-            )
-            yield from self._yield_batch(batch)
-            updates.end_batch(step)
-        if updates.commit(step):
-            run.advance(self._step_batches)
-
     @contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
         """Do nothing more: the training loader sets ``sync_gradients``."""
-        self._accumulates = True
+        self._steps.accumulates = True
         yield
 
     def backward(self, loss: Tensor, **kwargs: Any) -> None:
-        if self._step is None or self._run is None:
-            raise UsageError(
-                "accelerator.backward() needs a batch of the training loader, inside `for epoch in "
-                "accelerator.epochs(n):`. The training loader is the first that prepare() got."
-            )
-        self._is_fast_forwarding = False
-        updates = self._run.updates
-        has_used_output_model = any(one.shows_output_model for one in self._open_passes)
-        self._end_evaluations()
-        refuse(
-            {
-                "starting a second prepared loader for a training batch under this sync rule": (
-                    has_used_output_model,
-                    "The model then has the weights for evaluation. Do not prepare that loader, and "
-                    "shuffle it with another seed on each worker.",
-                ),
-                "arguments of accelerator.backward()": (
-                    kwargs and not updates,
-                    "Pass only the loss.",
-                ),
-                "gradient_accumulation_steps without accumulate()": (
-                    self.gradient_accumulation_steps > 1 and not self._accumulates,
-                    "Put the loop's body in `with accelerator.accumulate(model):`.",
-                ),
-            }
-        )
-        if updates is not None:
-            updates.record_loss(loss)
-            size = self._step.plan.find_relative_size(self._step.backward_calls)
-            super().backward(loss if size == 1 else loss * size, **kwargs)
-            if self.sync_gradients:
-                updates.average_gradients(self._run.workers)
-            return
-        # Accelerate divides by the full accumulation, also in an epoch's last and shorter step.
-        run, step = self._run, self._step
-        count, processes = run.count_shares(step)
-        factor = math.ceil(count / processes) / run.mode.step_accumulation
-        if self._prepared.custom and not self._accumulates and run.has_extra_passes(step):
-            # Without accumulate(), the script has no reason to look at sync_gradients.
-            run.interface.held_batch.warn(
-                f"runs the loop's body at {find_script_line()}",
-                "which may update its registered objects more often than without shoal",
-            )
-        step.backward(loss if factor == 1 else loss * factor, weight=run.weigh_next_batch(step))
+        self._steps.backward(loss, kwargs, super().backward)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: Any, norm_type: Any = 2) -> Any:
         norm: Any = super().clip_grad_norm_(parameters, max_norm, norm_type)
         return norm.full_tensor() if is_sharded(norm) else norm
-
-    def _commit(self) -> bool:
-        """Update the model if the step's gradients are complete. Return whether that was skipped."""
-        step, run = self._step, self._open()
-        if step is None or step.state is StepState.ENDED:
-            raise UsageError(
-                "Call optimizer.step() once for each batch, after accelerator.backward()."
-            )
-        if step.state is not StepState.REDUCED:
-            return False
-        loss_scale = run.fleet.loss_scale
-        if not self._prepared.keeps_zeros:
-            run.zeroed.clear()
-        run.fill_gradients()  # It also notes this step's gradients, for a zero_grad() that follows.
-        # Scripts count their steps by this flag, so it turns off if the step has to be repeated.
-        self.sync_gradients = step.commit()
-        if not self.sync_gradients:
-            run.interface.undo_rest_of_step()  # Such as the update of a teacher.
-            return True
-        local_batches = run.counter.local_batches
-        reference_steps = run.advance(self._step_batches)
-        if run.fleet.loss_scale < loss_scale:
-            return True
-        if run.mode.growth is None:
-            self._scheduler_steps = run.counter.planned_workers * (
-                1 if self._max_steps else reference_steps
-            )
-        elif run.mode.growth.max_steps and self._max_steps:
-            self._scheduler_steps = (
-                run.counter.planned_workers * run.mode.growth.count_scheduler_steps()
-            )
-        else:  # As if each local batch had a process.
-            limit = run.counter.planned_workers * (self._max_steps or math.inf)
-            epochs = run.interface.session.length.max_epochs
-            self._scheduler_steps = run.counter.count_local_steps(local_batches, limit, epochs)
-        return False
-
-    def _evaluate(self, prepared: PreparedLoader) -> Iterator[Any]:
-        if self.workers is None:
-            try:
-                for batch in prepared.whole:
-                    self.has_read_whole = True
-                    self.is_in_pass = True
-                    yield batch
-            finally:
-                self.is_in_pass = False
-                end_evaluation()
-            return
-        self._stop_after_break()
-        workers = self.workers
-        # The seed has no history, which a joiner would lack. Loaders that are open together differ.
-        place = (
-            AdapterInterface(self.fleet).progress.seed,
-            self.fleet.step_count,
-            len(self._open_passes),
-        )
-        seed = zlib.crc32(repr(place).encode())
-        rounds = EvaluationRounds(workers, self.fleet, prepared.loader, prepared.whole.device, seed)
-        output = workers.exchange_output_model()
-        with ExitStack() as stack:
-            own = _Pass(stack, shows_output_model=workers.is_other_model(output))
-            self._open_passes.append(own)
-            stack.callback(self._open_passes.remove, own)
-            stack.enter_context(workers.showing(output))
-            stack.callback(end_evaluation)
-            stack.enter_context(self.fleet.long_operation())
-            if rounds.is_split:
-                stack.enter_context(patching(self, _rounds=rounds))
-            else:
-                stack.enter_context(workers.sharing(False))
-            self.has_read_whole = not rounds.is_split and workers.can_gather
-            for batch in rounds if rounds.is_split else prepared.whole:
-                yield batch
-                if own in self._open_passes:
-                    continue
-                rounds.follow_fleet()
-                if not rounds.is_split and self.fleet.workers > 1:
-                    _log.warning(
-                        "Every worker trains on all batches of a second prepared loader, where DDP "
-                        "would divide them. Under AllReduce, shoal divides a DataLoader with one of "
-                        "torch's samplers, if its loop starts on several workers."
-                    )
-
-    def _end_evaluations(self) -> None:
-        """Training goes on, so a loader that is still open supplies it, as in ``zip(train, other)``."""
-        self.has_read_whole = False
-        while self._open_passes:
-            self._open_passes[-1].stack.close()
 
     # Other workers
 
     def gather_values(
         self, value: Any, call: str = "gather()", *, is_per_sample: bool = False
     ) -> list[Any]:
-        self._stop_after_break()
-        if self._rounds is not None:
-            return self._rounds.gather(value, drop_repeats=False)
+        self._steps.stop_after_break()
+        if self._passes.rounds is not None:
+            return self._passes.rounds.gather(value, drop_repeats=False)
         return super().gather_values(value, call, is_per_sample=is_per_sample)
 
     def wait_for_everyone(self) -> None:
@@ -713,30 +386,20 @@ class Accelerator(FleetAccelerator):
         super().wait_for_everyone()
 
     def gather(self, tensor: Any) -> Any:
-        self._warn_about_totals()
+        self._passes.warn_about_totals()
         return super().gather(tensor)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         if reduction == "sum":
-            self._warn_about_totals()
+            self._passes.warn_about_totals()
         return super().reduce(tensor, reduction, scale)
 
-    def _warn_about_totals(self) -> None:
-        if self.workers is not None and self._rounds is None:
-            self.workers.note_if_epoch_is_partial("the accelerator's gather or sum")
-        if self.has_read_whole and self.workers is not None and self.workers.shares:
-            _log.warning(
-                "Every worker has read the whole of the last prepared loader, because it is a stream or "
-                "has its own sampler. A sum or a gather after that loop counts each sample once per "
-                "worker. Gather inside the loop instead."
-            )
-
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        self._stop_after_break()
-        if self._rounds is None:
-            self._warn_about_totals()
+        self._steps.stop_after_break()
+        if self._passes.rounds is None:
+            self._passes.warn_about_totals()
             return super().gather_for_metrics(input_data, use_gather_object)
-        gather = partial(self._rounds.gather, drop_repeats=True)
+        gather = partial(self._passes.rounds.gather, drop_repeats=True)
         return concatenate_gathered(self, input_data, gather, as_objects=use_gather_object)
 
     def main_process_first(self) -> Any:
@@ -766,16 +429,11 @@ class Accelerator(FleetAccelerator):
         if self._run is not None and self.workers is not None:
             self._run.log_scores(values)
 
-    @property
-    def _joined_workers(self) -> Workers | None:
-        """The workers that gather a sharded model, also after :meth:`end_training`."""
-        return None if self._epochs is None else self._open().workers
-
     def _write(
         self, action: Any, models: Sequence[Any] = (), optimizers: Sequence[Any] = ()
     ) -> None:
         """Run ``action`` on the primary. It reads ``models`` and ``optimizers``, which may be sharded."""
-        self._stop_after_break()
+        self._steps.stop_after_break()
         was_sharded = any(part in sharded_by_adapter for one in models for part in one.modules())
         if worker_env.is_sharded_run and (was_sharded or needs_gather(models, optimizers)):
             return write_unsharded(
@@ -807,7 +465,7 @@ class Accelerator(FleetAccelerator):
                 write(whole)
 
         if worker_env.is_sharded_run and any(is_sharded(leaf) for _, leaf in walk(obj)):
-            self._stop_after_break()
+            self._steps.stop_after_break()
             write_gathered(self._joined_workers, lambda: obj, save)
         else:
             self._write(partial(save, obj))
@@ -817,7 +475,7 @@ class Accelerator(FleetAccelerator):
         read = partial(super().get_state_dict, model, unwrap)
         if not (worker_env.is_sharded_run and needs_gather([model], [])):
             return read()
-        self._stop_after_break()
+        self._steps.stop_after_break()
         states: list[Any] = []
         write_unsharded(self._joined_workers, [model], [], lambda: states.append(read()))
         return states[-1] if states else {}
@@ -865,26 +523,18 @@ class Accelerator(FleetAccelerator):
         try:
             with ExitStack() as stack:
                 # Accelerate would fail on a checkpoint without one, as from a run in fp32.
-                has_scale = self._has_loss_scale(input_dir)
+                has_scale = _has_loss_scale(self.project_dir, input_dir)
                 stack.enter_context(self.showing_scaler(is_shown=has_scale))
                 if worker_env.is_sharded_run:
                     for model in self._prepared.models:
                         stack.enter_context(showing_ties(model))
                 super().load_state(input_dir, *args, **kwargs)
-            self._is_fast_forwarding = self.workers is None
+            self._steps.is_fast_forwarding = self.workers is None
             self._loaded_checkpoint = Path(input_dir or Path(self.project_dir, "checkpoints"))
         except (OSError, ValueError):
             if self.workers is not None or not may_join_a_run():
                 raise
             self._missing_checkpoint = input_dir or self.project_dir
-
-    def _has_loss_scale(self, input_dir: Any) -> bool:
-        """Whether that checkpoint has one. Without a directory, Accelerate loads its latest."""
-        if input_dir is None:
-            numbered = Path(self.project_dir or "", "checkpoints").glob("checkpoint_[0-9]*")
-            # A longer name has a higher number.
-            input_dir = max(numbered, key=lambda path: (len(path.name), path.name), default="")
-        return Path(input_dir, SCALER_NAME).expanduser().exists()
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if dataloader is not self._train_loader:
@@ -900,30 +550,6 @@ class Accelerator(FleetAccelerator):
         self.has_read_whole = False
         for tracker in self.trackers:
             tracker.finish()
-
-
-@dataclass
-class _Prepared:
-    """What the script has passed to ``prepare`` and ``register_for_checkpointing``."""
-
-    models: list[Any] = field(default_factory=list)
-    optimizers: list[Any] = field(default_factory=list)
-    schedulers: list[Any] = field(default_factory=list)
-    custom: list[Any] = field(default_factory=list)
-
-    @property
-    def keeps_zeros(self) -> bool:
-        """Whether the script's ``zero_grad``, of an optimizer or of a model, leaves zeros."""
-        by_model = any(model in _keeping_zeros for model in self.models)
-        return by_model or any(optimizer.keeps_zeros for optimizer in self.optimizers)
-
-
-@dataclass(eq=False)
-class _Pass:
-    """An open loop over a prepared loader. It is an evaluation until ``stack`` is closed."""
-
-    stack: ExitStack
-    shows_output_model: bool
 
 
 class PreparedLoader:
@@ -960,9 +586,18 @@ class PreparedLoader:
     def __iter__(self) -> Iterator[Any]:
         accelerator = self._accelerator
         train_loader = accelerator._train_loader
-        if accelerator._is_epoch_open and train_loader and self.loader is train_loader.loader:
-            return accelerator._train(self._skip_batches)
-        return accelerator._evaluate(self)
+        if accelerator._steps.is_epoch_open and train_loader and self.loader is train_loader.loader:
+            return accelerator._steps.train(accelerator._open(), self._skip_batches)
+        return self._evaluate()
+
+    def _evaluate(self) -> Iterator[Any]:
+        accelerator = self._accelerator
+        passes, workers = accelerator._passes, accelerator.workers
+        if workers is None:
+            yield from passes.read_whole(self.whole)
+        else:
+            accelerator._steps.stop_after_break()
+            yield from passes.read_share(accelerator.fleet, workers, self.loader, self.whole)
 
 
 class _Optimizer(AcceleratedOptimizer):
@@ -1013,16 +648,15 @@ class _AcceleratorState:
         self._prepared = accelerator._prepared
         self.as_primary = accelerator.as_primary
 
-    def _writing_directly(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def _writing_directly(self) -> Iterator[None]:
         accelerator = self._accelerator
-        return patching(
-            accelerator,
-            workers=None,
-            is_local=True,
-            _rounds=None,
-            _step=None,
-            _write=lambda action, *_: action(),
-        )
+        with (
+            patching(accelerator, workers=None, is_local=True, _write=lambda action, *_: action()),
+            patching(accelerator._passes, rounds=None),
+            patching(accelerator._steps, step=None),
+        ):
+            yield
 
     def save_checkpoint(self) -> Any:
         accelerator, models = self._accelerator, list(self._accelerator._prepared.models)
@@ -1067,7 +701,7 @@ class _AcceleratorState:
     def state_dict(self) -> dict[str, Any]:
         return {
             "trackers": self._accelerator._tracker_settings,
-            "is_fast_forwarding": self._accelerator._is_fast_forwarding,
+            "is_fast_forwarding": self._accelerator._steps.is_fast_forwarding,
             "iteration": self._accelerator.project_configuration.iteration,
             "keeps_zeros": self._prepared.keeps_zeros,
         }
@@ -1075,6 +709,37 @@ class _AcceleratorState:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         accelerator = self._accelerator
         accelerator._tracker_settings = accelerator._tracker_settings or state_dict["trackers"]
-        accelerator._is_fast_forwarding = state_dict["is_fast_forwarding"]
+        accelerator._steps.is_fast_forwarding = state_dict["is_fast_forwarding"]
         accelerator.project_configuration.iteration = state_dict["iteration"]
         self._prepared.optimizers[0].keeps_zeros = state_dict["keeps_zeros"]
+
+
+def _rewind_files(run: AcceleratorRun, project: Any) -> None:
+    """Accelerate refuses to write a numbered checkpoint again, and the journal may not list it."""
+    run.files.begin()
+    if project.automatic_checkpoint_naming and project.project_dir is not None:
+        root = Path(project.project_dir, "checkpoints").resolve()
+        numbers = {p: p.name.removeprefix("checkpoint_") for p in root.glob("checkpoint_*")}
+        later = [p for p, n in numbers.items() if n.isdecimal() and int(n) >= project.iteration]
+        run.files.withdraw(later, root.parent)
+
+
+def _has_loss_scale(project_dir: Any, input_dir: Any) -> bool:
+    """Whether that checkpoint has one. Without a directory, Accelerate loads its latest."""
+    if input_dir is None:
+        numbered = Path(project_dir or "", "checkpoints").glob("checkpoint_[0-9]*")
+        # A longer name has a higher number.
+        input_dir = max(numbered, key=lambda path: (len(path.name), path.name), default="")
+    return Path(input_dir, SCALER_NAME).expanduser().exists()
+
+
+def _register(
+    run: AcceleratorRun, device: torch.device, name: str, obj: Any, *, may_differ: bool = False
+) -> None:
+    try:
+        copy_to_host(obj.state_dict(), copy=lambda tensor: tensor)
+    except UsageError:
+        obj = PackedState(obj, device)
+    # Where ranks differ, the run keeps each one's entries, so the replica check need not warn.
+    on_unequal = (lambda _: None) if may_differ else None
+    run.interface.session.worker_state.register(name, obj, on_unequal=on_unequal)

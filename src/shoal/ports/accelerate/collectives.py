@@ -191,6 +191,7 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
     """Accelerate's shared state keeps seeing one process, so it wraps and shards nothing."""
 
     device = accelerate.Accelerator.device
+    processes: int
     _hidden_scaler: GradScaler | None = None
     _is_scaler_handed_over = False
 
