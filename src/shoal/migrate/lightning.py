@@ -1,310 +1,102 @@
-"""Give a Lightning ``Trainer`` a released state."""
+"""Describe what 0.8 and earlier releases have stored of a Lightning ``Trainer``."""
 
 from __future__ import annotations
 
-import logging
-import math
-import os
-from collections.abc import Callable, Sized
-from contextlib import ExitStack
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import (
-    DistributedSampler,
-    IterableDataset,
-    RandomSampler,
-    SequentialSampler,
-)
-
-from shoal.fleet.evaluation.metrics import MetricMerger
-from shoal.fleet.state.packing import unpack
-from shoal.frameworks.attributes import patching
-from shoal.migrate import attributes, files, order
-from shoal.migrate.checkpoints import Ranks, ReleasedTraining
-from shoal.migrate.model import load_model_and_optimizers
-
-_log = logging.getLogger(__name__)
-
-_NAME_SETTINGS = ("filename", "CHECKPOINT_NAME_LAST")
-_HOOK_RESULT = "result of the save hooks"
+from shoal.migrate import trainers
+from shoal.migrate.trainers import ConvertedState, State
 
 
-class Migration:
-    """Create it before the trainer has its loaders.
+@dataclass(frozen=True)
+class SaverState:
+    """A ``ModelCheckpoint``'s own state, and its last save."""
 
-    Call :meth:`load` after the hooks of the training's start, :meth:`begin_epoch` after those of the first
-    epoch's, and :meth:`enter_epoch` before its first batch.
+    own: State
+    saved_step: int
+    saved_path: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class LightningState:
+    """Callbacks are named by their ``state_key``.
+
+    Attributes:
+        loop: The state of the fit loop.
+        summaries: The states of the module's metrics over all ranks' samples, by submodule.
+        table_rows: Those of each ``CSVLogger``.
+        callbacks, averages, datamodule: The states that no checkpoint of Lightning's holds. ``averages``
+            has those of ``WeightAveraging``.
     """
 
-    def __init__(
-        self, released: ReleasedTraining, trainer: Any, package: Any, ranks: Ranks, stack: ExitStack
-    ) -> None:
-        self._released = released
-        self._trainer = trainer
-        self._package = package
-        self._ranks = ranks
-        self._stored = self._read()
-        loggers = package.loggers
-        kinds = (loggers.CSVLogger, loggers.TensorBoardLogger)
-        self._loggers = [each for each in trainer.loggers if isinstance(each, kinds)]
-        saver = package.callbacks.ModelCheckpoint
-        self._savers = [each for each in trainer.callbacks if isinstance(each, saver)]
-        self._tables: list[list[Any]] = []
-        self._own_sampler: Any = None
-        self._until_first_pass = stack.enter_context(ExitStack())
-
-        connector = trainer._data_connector
-        prepare = connector._prepare_dataloader
-
-        def note_and_prepare(loader: Any, *args: Any, **kwargs: Any) -> Any:
-            if trainer.training and self._own_sampler is None:
-                self._own_sampler = getattr(loader, "sampler", None)
-            return prepare(loader, *args, **kwargs)
-
-        stack.enter_context(patching(connector, _prepare_dataloader=note_and_prepare))
-
-    def _read(self) -> dict[str, Any]:
-        return self._released.read_framework("lightning", "loop")
-
-    @property
-    def stored_ns(self) -> int | None:
-        """When the state was stored, if that is known."""
-        return (self._released.adapter.get("moment") or (None, None))[1]
-
-    def find_order(self) -> order.StoredOrder | None:
-        loader, sampler = self._trainer.fit_loop._combined_loader.flattened[0], self._own_sampler
-        is_plain = type(sampler) in (RandomSampler, SequentialSampler, DistributedSampler)
-        if not (is_plain and isinstance(loader.dataset, Sized)):
-            return None
-        is_shuffled = getattr(sampler, "shuffle", type(sampler) is RandomSampler)
-        return order.find_order(self._released, len(loader.dataset), is_shuffled=is_shuffled)
-
-    # The files
-
-    def describe_files(self) -> list[dict[str, Any]]:
-        """Return the files' part of a mark. Its tables are known only after :meth:`rewind_files`."""
-        stored = self._stored
-        root = stored.get("root_dir") or os.path.abspath(self._trainer.default_root_dir)
-        save_dirs = stored.get("save_dirs") or [os.path.abspath(x.save_dir) for x in self._loggers]
-        directories = {
-            **{name: stored.get(name) for name in ("command", "start_dir", "cwd")},
-            "root": root,
-            "primary_root": root,
-            "loggers": list(map(list, zip(save_dirs, stored["versions"], strict=False))),
-            "savers": list(map(self._describe_saver, self._savers)),
-        }
-        known = stored.get("files", [])
-        own = {"directories": directories, "tables": self._tables, "known": known}
-        return [{"logs": {}, "saves": 0, **own}]
-
-    def _describe_saver(self, saver: Any) -> dict[str, Any]:
-        """The key of its state has settings that its set-up may still change."""
-        index = self._savers.index(saver)
-        states = [
-            each["own"] for each in self._stored["callbacks"].values() if "saved_step" in each
-        ]
-        names = list(self._stored.get("names", {}).values())
-        own = {name: getattr(saver, name) for name in _NAME_SETTINGS}
-        dirpath = states[index]["dirpath"] if index < len(states) else None
-        return {"dirpath": dirpath} | (names[index] if index < len(names) else own)
-
-    def rewind_files(self) -> None:
-        files.undo_later_saves(self._released)
-        loggers = self._package.loggers
-        local = [each for each in self._loggers if "://" not in str(each.log_dir)]
-        boards = (each for each in local if isinstance(each, loggers.TensorBoardLogger))
-        for board, sizes in zip(boards, self._released.adapter.get("event_logs", []), strict=False):
-            files.rewind_events(Path(board.log_dir), sizes)
-        if self._ranks.rank == 0:
-            tables = (each for each in local if isinstance(each, loggers.CSVLogger))
-            rows = iter(self._stored.get("rows", ()))
-            for table in tables:
-                path = Path(table.log_dir, "metrics.csv")
-                self._tables.append(files.measure_table(path, next(rows, None)))
-
-    # The loop
-
-    def load(self) -> None:
-        """Load the state, with the counters of the time before its epoch began."""
-        trainer, released = self._trainer, self._released
-        left = self._load_state()
-        if self._ranks.rank == 0:
-            attributes.warn_about_left(left)
-        epochs = trainer.fit_loop.epoch_progress
-        for tracker in (epochs.total, epochs.current):
-            vars(tracker).update(dict.fromkeys(vars(tracker), released.position.epoch))
-        trainer.should_stop |= released.is_stopped or self._stored.get("waits_to_stop", False)
-
-    def begin_epoch(self) -> None:
-        released, sampler = self._released, self._own_sampler
-        has_generators = order.load_epoch_generators(released, self._ranks.rank)
-        if released.position.epoch == 0:  # The set-up has begun that one, in the framework's order.
-            iter(self._trainer.fit_loop._data_fetcher)
-        if has_generators:
-            return
-        position, loader = released.position, self._trainer.fit_loop._combined_loader.flattened[0]
-        is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
-        is_known = isinstance(
-            getattr(loader, "sampler", None), DistributedSampler | SequentialSampler
-        )
-        is_lost = position.batches and not (position.is_whole or is_stream or is_known)
-        if is_lost and self._ranks.rank == 0:
-            _log.warning("%s", order.describe_lost_order(released, sampler))
-
-    def count_batches(self) -> int:
-        """Return those that a present rank has had in the epoch. Less than a step's are trained again."""
-        trainer, position = self._trainer, self._released.position
-        length, accumulation = trainer.fit_loop.max_batches, trainer.accumulate_grad_batches
-        if position.is_whole and length < math.inf:
-            return length
-        return min(length, position.batches // (accumulation * self._ranks.size) * accumulation)
-
-    def enter_epoch(self) -> bool:
-        """Undo the repeated hooks of the epoch's start, and count its trained batches.
-
-        Return whether the last of them still needs its validation.
-        """
-        trainer, count, position = self._trainer, self.count_batches(), self._released.position
-        if not position.batches:
-            return False
-        self._load_state()
-        progress, length = trainer.fit_loop.epoch_loop.batch_progress, trainer.fit_loop.max_batches
-        earlier = progress.total.completed - progress.current.completed
-        if length < math.inf:
-            earlier = trainer.current_epoch * length
-        vars(progress.current).update(dict.fromkeys(vars(progress.current), count))
-        vars(progress.total).update(dict.fromkeys(vars(progress.total), earlier + count))
-        progress.is_last_batch = count >= length
-        self._continue_totals()
-        return position.is_validation_pending
-
-    def _continue_totals(self) -> None:
-        """Each worker has left its share of the epoch's means. Lightning makes a result at its first value."""
-        shares = attributes.list_epoch_totals(self._released)
-        strategy, module = self._trainer.strategy, self._trainer.lightning_module
-        if self._ranks.rank == 0:
-            for name in sorted({name for share in shares for name in share["metrics"]}):
-                states = [share["metrics"][name] for share in shares if name in share["metrics"]]
-                MetricMerger(module.get_submodule(name)).load(states)
-        run_pass = strategy.training_step
-
-        def run_and_add(*args: Any, **kwargs: Any) -> Any:
-            self._until_first_pass.close()
-            output = run_pass(*args, **kwargs)
-            for key, result in self._trainer.fit_loop.epoch_loop._results.items():
-                parts = [share["logged"][key] for share in shares if key in share["logged"]]
-                if parts and result.is_tensor:
-                    _add_shares(result, parts, self._ranks.size)
-            return output
-
-        self._until_first_pass.enter_context(patching(strategy, training_step=run_and_add))
-
-    # The state
-
-    def _load_state(self) -> list[str]:
-        """Return the stored attributes that have no place."""
-        trainer, released, stored = self._trainer, self._released, self._read()
-        module, device = trainer.lightning_module, trainer.strategy.root_device
-        load_model_and_optimizers(
-            released.state,
-            module,
-            trainer.optimizers,
-            [config.scheduler for config in trainer.lr_scheduler_configs],
-            getattr(trainer.precision_plugin, "scaler", None),
-        )
-        self._load_loops(stored)
-        for saver in self._savers:
-            if state := stored["callbacks"].get(saver.state_key):
-                _load_saver(saver, state, self._package.callbacks.ModelCheckpoint)
-        if "checkpoint" in released.adapter:
-            self._run_load_hooks(released.adapter["checkpoint"])
-        else:
-            self._load_callbacks_of_0_3(stored)
-        entries = attributes.read_rank_entries(released, self._ranks.rank)
-        self._run_load_hooks(entries.get(_HOOK_RESULT))
-        stateful = {callback.state_key: callback for callback in trainer.callbacks}
-        stateful[type(trainer.datamodule).__qualname__] = trainer.datamodule
-        attributes.load_rank_entries(entries, stateful, device)
-        attributes.load_layer_attributes(released, module)
-        owners = attributes.name_owners([module, trainer, *trainer.callbacks, *trainer.loggers])
-        owners |= {f"{name}'s": owner for name, owner in owners.items()}  # a LearningRateMonitor's
-        return attributes.load_script_attributes(released, owners, device)
-
-    def _load_loops(self, stored: dict[str, Any]) -> None:
-        trainer, loop = self._trainer, self._trainer.fit_loop
-        loop.load_state_dict(stored["loop"])
-        for part in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
-            part.on_iteration_done()  # Otherwise Lightning would move the counters on by itself.
-        trainer._logger_connector._callback_metrics.update(stored["metrics"])
-        trainer._logger_connector._logged_metrics.update(stored.get("logged", {}))
-        for name, state in stored.get("summaries", {}).items():
-            if self._ranks.rank == 0:  # It covers all ranks' samples.
-                MetricMerger(trainer.lightning_module.get_submodule(name)).load([state])
-
-    def _run_load_hooks(self, saved: Any) -> None:
-        """The stored checkpoint is Lightning's own, without what has been loaded by now."""
-        if saved is None:
-            return
-        trainer, connector = self._trainer, self._trainer._checkpoint_connector
-        checkpoint = unpack(saved, trainer.lightning_module.state_dict()) | {
-            "optimizer_states": [optimizer.state_dict() for optimizer in trainer.optimizers],
-            "lr_schedulers": [each.scheduler.state_dict() for each in trainer.lr_scheduler_configs],
-            "loops": {"fit_loop": trainer.fit_loop.state_dict()},
-        }
-        for owner in (trainer.lightning_module, trainer.datamodule):
-            if owner is not None and owner.hparams:  # Only the plain ones are stored.
-                key = owner.CHECKPOINT_HYPER_PARAMS_KEY
-                checkpoint[key] = dict(owner.hparams) | checkpoint.get(key, {})
-        with ExitStack() as stack:
-            stack.enter_context(patching(connector, _loaded_checkpoint=checkpoint))
-            stack.enter_context(patching(trainer.strategy, load_model_state_dict=_do_nothing))
-            # Lightning loads the best models only for the same directory, which may be another machine's.
-            for saver in self._savers:
-                if state := checkpoint.get("callbacks", {}).get(saver.state_key):
-                    stack.enter_context(patching(saver, dirpath=state["dirpath"]))
-            connector.restore_model()
-            connector.restore_datamodule()
-            connector.restore_callbacks()
-            connector.restore_precision_plugin_state()
-
-    def _load_callbacks_of_0_3(self, stored: dict[str, Any]) -> None:
-        """Up to 0.3, no ``on_save_checkpoint`` has run."""
-        trainer, module = self._trainer, self._trainer.lightning_module
-        for callback in trainer.callbacks:
-            state = stored["callbacks"].get(callback.state_key, {})
-            if average := state.get("average"):
-                entries = {"state_dict": {}, "averaging_state": average}
-                entries["current_model_state"] = module.state_dict()
-                averaging = self._package.callbacks.WeightAveraging
-                averaging.on_load_checkpoint(callback, trainer, module, entries)
-            if state.get("own"):
-                callback.load_state_dict(state["own"])
-        if stored["datamodule"]:
-            trainer.datamodule.load_state_dict(stored["datamodule"])
+    loop: State
+    callback_metrics: State
+    logged_metrics: State
+    summaries: State
+    waits_to_stop: bool
+    savers: dict[str, SaverState]
+    table_rows: list[int]
+    callbacks: dict[str, State]
+    averages: dict[str, State]
+    datamodule: State | None
 
 
-def _do_nothing(*_args: object, **_kwargs: object) -> None:
-    pass
+def describe_trainer(state: ConvertedState) -> LightningState:
+    """Return a new copy, or raise ``UsageError`` if the state is another framework's."""
+    stored = state.read_framework("lightning", "loop")
+    # Up to 0.3, no `on_save_checkpoint` has run.
+    separate: State = {} if state.has_run_save_hooks else stored["callbacks"]
+    return LightningState(
+        loop=stored["loop"],
+        callback_metrics=stored["metrics"],
+        logged_metrics=stored.get("logged", {}),
+        summaries=stored.get("summaries", {}),
+        waits_to_stop=stored.get("waits_to_stop", False),
+        savers=_describe_savers(stored),
+        table_rows=stored.get("rows", []),
+        callbacks={key: each["own"] for key, each in separate.items() if each.get("own")},
+        averages={key: each["average"] for key, each in separate.items() if each.get("average")},
+        datamodule=None if state.has_run_save_hooks else stored["datamodule"],
+    )
 
 
-def _load_saver(saver: Any, state: dict[str, Any], kind: Any) -> None:
-    own = state["own"]
-    with patching(saver, dirpath=own["dirpath"]):
-        kind.load_state_dict(saver, own)
-    saver.current_score = own.get("current_score")
-    saver._last_global_step_saved = state["saved_step"]
-    saver._last_checkpoint_saved = state.get("saved_path", "")
+def _describe_savers(stored: State) -> dict[str, SaverState]:
+    return {
+        key: SaverState(each["own"], each["saved_step"], each.get("saved_path", ""))
+        for key, each in stored["callbacks"].items()
+        if "saved_step" in each
+    }
 
 
-def _add_shares(result: Any, parts: list[dict[str, Any]], size: int) -> None:
-    """Give a rank's result an equal part of the stored totals."""
-    values = [part["value"].to(result.value) for part in parts]
-    extreme: Callable[..., Any] | None = {"max": max, "min": min}.get(parts[0]["op"])
-    if extreme is not None:
-        result.value = extreme(result.value, *values)
-        return
-    result.value = result.value + sum(values) / size
-    if result.meta.is_mean_reduction:
-        count = sum(float(part["count"]) for part in parts)
-        result.cumulated_batch_size = result.cumulated_batch_size + count / size
+def describe_files(
+    state: ConvertedState, root: str, save_dirs: Sequence[str], names: Sequence[Mapping[str, Any]]
+) -> State:
+    """Return the files' part of a mark, without its tables. The arguments replace what is not stored.
+
+    Args:
+        root, save_dirs: The trainer's root directory, and its loggers'.
+        names: For each ``ModelCheckpoint``, the settings that name its files.
+    """
+    stored = state.read_framework("lightning", "loop")
+    # They are matched by position, since a saver's key has settings that its set-up may still change.
+    dirpaths = (each.own["dirpath"] for each in _describe_savers(stored).values())
+    stored_names = iter(stored.get("names", {}).values())
+    savers = [{"dirpath": next(dirpaths, None), **next(stored_names, own)} for own in names]
+    loggers = zip(stored.get("save_dirs") or save_dirs, stored["versions"], strict=False)
+    root = stored.get("root_dir") or root
+    directories = {
+        **{name: stored.get(name) for name in ("command", "start_dir", "cwd")},
+        "root": root,
+        "primary_root": root,
+        "loggers": list(map(list, loggers)),
+        "savers": savers,
+    }
+    return {"logs": {}, "saves": 0, "directories": directories, "known": stored.get("files", [])}
+
+
+def name_owners(objects: Sequence[Any]) -> dict[str, Any]:
+    """Name the objects as the stored attributes do. Those of a ``LearningRateMonitor`` have another form."""
+    owners = trainers.name_owners(objects)
+    return owners | {f"{name}'s": owner for name, owner in owners.items()}

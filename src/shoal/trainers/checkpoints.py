@@ -25,7 +25,7 @@ from shoal._support.parallel import map_in_threads
 from shoal._support.progress import note_progress
 from shoal.distributed.control import checkpoint_store as store
 from shoal.errors import UsageError
-from shoal.migrate.checkpoints import is_released, move_aside
+from shoal.trainers.converted.checkpoints import is_from_fleet, move_aside
 from shoal.trainers.peers import Peers
 
 FORMAT = 1
@@ -96,7 +96,7 @@ class TrainerCheckpoints:
         is_receiver = peers.is_first_on_disk and own != newest
         path = self._directory / store.name_step(newest[1])
         with file_events.unobserved():
-            if is_receiver and is_released(path):
+            if is_receiver and is_from_fleet(path):
                 move_aside(path)
         peers.gather(None)
         peers.send_directory(orders.index(newest), path, is_receiver)
@@ -165,7 +165,7 @@ class TrainerCheckpoints:
         described["losses"] = {}
         write_json(whole / store.MANIFEST, {"step": step, "trainer": described, "files": files})
         final = self._directory / store.name_step(step)
-        if is_released(final):
+        if is_from_fleet(final):
             move_aside(final)
         elif final.exists():
             final.rename(draft / "replaced")

@@ -114,7 +114,7 @@ class RunFiles:
 
     def __init__(self, run_dir: Path, logs: Logs) -> None:
         self.logs = logs
-        self.go_back_released: Callable[[], None] = lambda: None
+        self.also_go_back: Callable[[], None] = lambda: None  # for a converted state
         self._run_dir = run_dir
         self._records = locate_records(run_dir)
         self.saves = Saves(self._records / "saves")
@@ -237,7 +237,7 @@ class RunFiles:
             undone = self.saves.undo_later(other_versions)
             is_repeated = is_single and _discard_repeated(undone, step_save.resolve())
             cut = rewind.apply(other_versions)
-            self.go_back_released()
+            self.also_go_back()
         for path in undone.restored:
             bucket_files.keep(path)
         if peers.rank == 0 and not is_repeated:

@@ -78,7 +78,7 @@ class ScaledRates:
             self._at, self._share = At(**stored["at"]), stored["share"]
             self._committed, self._advanced = map(rule.from_dict, stored["states"])
 
-    def continue_released(self, stored: dict[str, Any] | None) -> None:
+    def continue_converted(self, stored: dict[str, Any] | None) -> None:
         if stored and stored["name"] == self._rule.name:
             self._committed = self._rule.from_dict(stored["state"])
 

@@ -42,9 +42,10 @@ from shoal._support.worker_env import worker_env
 from shoal._support.worker_thread import WorkerThread
 from shoal.errors import ResumableStop
 from shoal.fleet.state.unpickler import SafeUnpickler
-from shoal.migrate.checkpoints import ReleasedTraining, open_released
+from shoal.migrate.trainers import ConvertedState
 from shoal.trainers.attributes import Attributes
 from shoal.trainers.checkpoints import Order, TrainerCheckpoints
+from shoal.trainers.converted.checkpoints import open_converted
 from shoal.trainers.interrupts import Interrupts
 from shoal.trainers.marks import Mark, MarkExchange
 from shoal.trainers.peers import Peers
@@ -150,10 +151,10 @@ class ScriptRun:
         self.trainings = 0
         self.steps = 0
 
-    def open_released(self, stack: ExitStack) -> ReleasedTraining | None:
-        """Return the state that shoal 0.8 or earlier has stored for the next training. Collective."""
+    def open_converted(self, stack: ExitStack) -> ConvertedState | None:
+        """Return the state that a fleet has stored for the next training. Collective."""
         is_past = self._newest is not None and self._newest["order"][0] > self.trainings
-        return open_released(stack, self.peers, self._directory, self.trainings, is_past=is_past)
+        return open_converted(stack, self.peers, self._directory, self.trainings, is_past=is_past)
 
     def open_saved(self, tree: Path) -> Saved | None:
         """Return the next training's part of the newest checkpoint, as links in the directory ``tree``."""

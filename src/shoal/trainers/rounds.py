@@ -165,8 +165,8 @@ class Rounds:
             if differs:
                 driver.load_state_dict(torch.load(path, "cpu", weights_only=True))
 
-    def continue_released(self, state: dict[str, Any]) -> None:
-        """Continue a rule that shoal 0.8 or earlier has stored, with one replica for all. Collective."""
+    def continue_converted(self, state: dict[str, Any]) -> None:
+        """Continue a converted state's rule, with one replica for all. Collective."""
         self._driver.load_state_dict(state)
         self._admit(has_own_replica=False)
 

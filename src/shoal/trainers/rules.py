@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.errors import UsageError
+from shoal.migrate.trainers import ConvertedState
 from shoal.scaling import Unscaled
 from shoal.trainers.options import TrainerOptions
 from shoal.trainers.progress import Plan, Position, SampleProgress
@@ -91,6 +92,13 @@ class TrainingRules:
             stop_averaging(wrapper, self._stack)
             run = self._run
             self.rounds = Rounds(options, model, list_optimizers(), run.peers, run.trainings)
+
+    def continue_converted(self, state: ConvertedState) -> None:
+        """Call it once a converted state is loaded for the last time. Collective."""
+        if self.rates is not None:
+            self.rates.continue_converted(state.rates)
+        if self.rounds is not None and state.rounds:
+            self.rounds.continue_converted(state.rounds)
 
     def announce_batch(self) -> None:
         """Say so if the restart has changed the batch."""

@@ -30,8 +30,8 @@ class Plan(SizePlan):
         command: A digest of the command that gave the ``arguments``.
         steps: Those of an epoch and of the whole training, once they are known.
         checkpoint, state: The script's own ``resume_from_checkpoint``, and its ``trainer_state.json``.
-        extra_steps: Those that shoal 0.8 or earlier has added to the training, with smaller batches.
-        least_epochs: Those that it needs after such a release's steps with larger batches.
+        extra_steps: Those that a converted training has added, with smaller batches.
+        least_epochs: Those that it needs after such a training's steps with larger batches.
     """
 
     command: str

@@ -1,4 +1,4 @@
-"""Take a framework's files back to a released checkpoint, after an attempt that has trained beyond it."""
+"""Take a framework's files back to a converted state, after an attempt that has trained beyond it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import csv
 import io
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,16 +14,24 @@ from shoal._support.file_versions import name_version
 from shoal._support.trainer_progress import trainer_link
 from shoal._support.worker_env import worker_env
 from shoal.fleet.checkpoint import bucket_files
+from shoal.frameworks.attributes import patching
 from shoal.frameworks.save_journal import Moment, SaveJournal, name_rewind
-from shoal.migrate.checkpoints import ReleasedTraining
+from shoal.migrate.trainers import ConvertedState
+from shoal.trainers.files import find_run_files
 
 
-def undo_later_saves(released: ReleasedTraining) -> None:
+def begin_files(begin: Callable[[], None], go_back: Callable[[], None]) -> None:
+    """Call a framework's ``begin``, which then runs ``go_back`` in each rank's turn."""
+    with patching(find_run_files(), also_go_back=go_back):
+        begin()
+
+
+def undo_later_saves(state: ConvertedState) -> None:
     """What the saves have replaced returns, and what they have written goes to ``other_versions``."""
-    if (moment := released.adapter.get("moment")) is None:
+    if (moment := state.moment) is None:
         return
     run_dir = worker_env.require_run_dir().resolve()
-    journal = SaveJournal(run_dir / ".saves" / released.name)
+    journal = SaveJournal(run_dir / ".saves" / state.name)
     if later := [save for save in journal.list_saves() if save > Moment(*moment)]:
         undone = journal.undo(later, name_rewind(run_dir))
         for path in undone.restored:

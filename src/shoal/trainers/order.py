@@ -1,19 +1,12 @@
-"""Give the rest of a released training the order of samples that it began with.
-
-Under ``--adapt`` that is the framework's, unless the run has ``--seed``. Up to 0.6 it was shoal's own
-permutation, and so it was later for an adapter in the script with a seed or a sync rule.
-"""
+"""Give the rest of a converted training the order of samples that it began with."""
 
 from __future__ import annotations
 
-import base64
 import functools
-import json
 import sys
-import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any, TypedDict
+from typing import Any
 
 import torch
 from torch.utils.data import DistributedSampler
@@ -22,40 +15,25 @@ from shoal._support.generators import GLOBAL_GENERATORS, write_generator
 from shoal._support.patches import Patch
 from shoal.data.order import Order
 from shoal.distributed.control.overrides import RunOverrides
-from shoal.migrate.checkpoints import ReleasedTraining
+from shoal.migrate import trainers as migrate
+from shoal.migrate.trainers import ConvertedState, StoredOrder
 
 _SAMPLERS = Patch(
     "`__iter__` of torch's `DistributedSampler` and Accelerate's `SeedableRandomSampler`, and within the "
     "former `torch.randperm`",
-    active="In a training that shoal 0.8 or earlier has begun in another order than the framework's",
+    active="In a training whose checkpoint has another order than the framework's",
     purpose="The rest of the training has the order that it began with.",
 )
 
 
-class StoredOrder(TypedDict):
-    """``kind`` is ``shoal``, ``torch`` or ``sequential``. It applies to a data set of that many ``samples``."""
-
-    kind: str
-    seed: int
-    samples: int
-
-
-def find_order(
-    released: ReleasedTraining, samples: int, *, is_shuffled: bool
-) -> StoredOrder | None:
+def find_order(state: ConvertedState, samples: int, *, is_shuffled: bool) -> StoredOrder | None:
     """Return None if the framework's own order is the run's.
 
     Args:
         is_shuffled: Whether the script's own loader shuffles.
     """
-    if (order := released.adapter.get("order")) is None:
-        seed = released.state["progress"]["seed"]
-        return StoredOrder(
-            kind="shoal" if is_shuffled else "sequential", seed=seed, samples=samples
-        )
-    if RunOverrides.from_environment().seed == order["seed"]:
-        return StoredOrder(kind="torch", seed=order["seed"], samples=samples)
-    return None
+    run_seed = RunOverrides.from_environment().seed
+    return migrate.find_order(state, samples, is_shuffled=is_shuffled, run_seed=run_seed)
 
 
 def keep_order(stack: ExitStack, order: StoredOrder | None) -> None:
@@ -101,25 +79,22 @@ def _list_indices(order: StoredOrder, epoch: int) -> list[int]:
     return list(range(samples))
 
 
-def load_epoch_generators(released: ReleasedTraining, rank: int) -> bool:
+def load_epoch_generators(state: ConvertedState, rank: int) -> bool:
     """Give this process the global generators with which its rank's sampler has begun the stored epoch.
 
-    Return False if the run has none, as up to 0.7.
+    Return False if the run has none.
     """
-    stored = released.adapter.get("rank_generators")
-    rows = stored and stored["epochs"].get(str(released.position.epoch))
-    if not (stored and rows):
+    if not (rows := state.epoch_generators):
         return False
-    texts = json.loads(zlib.decompress(base64.b64decode(stored["states"])))
-    for generator, number in zip(GLOBAL_GENERATORS, rows[min(rank, len(rows) - 1)], strict=True):
-        write_generator(generator, texts[number])
+    for generator, text in zip(GLOBAL_GENERATORS, rows[min(rank, len(rows) - 1)], strict=True):
+        write_generator(generator, text)
     return True
 
 
-def describe_lost_order(released: ReleasedTraining, sampler: object) -> str:
+def describe_lost_order(state: ConvertedState, sampler: object) -> str:
     """Return the warning for a sampler whose random draws no stored state repeats."""
     return (
         f"The run has not stored the random generators of its {type(sampler).__name__}. If that draws "
-        f"from a global one, the rest of epoch {released.position.epoch} repeats some samples and "
+        f"from a global one, the rest of epoch {state.position.epoch} repeats some samples and "
         "misses others."
     )

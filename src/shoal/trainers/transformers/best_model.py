@@ -1,4 +1,4 @@
-"""Load a best model that a released, sharded run has saved whole."""
+"""Load a best model that was saved whole into a sharded trainer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from accelerate.utils.constants import FSDP_MODEL_NAME
 
 from shoal.frameworks.attributes import patching
-from shoal.migrate.model import shard_like
+from shoal.trainers.converted.model import shard_like
 
 
 def load_best_model(trainer: Any, load: Callable[[], None]) -> None:

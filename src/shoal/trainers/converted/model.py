@@ -1,4 +1,4 @@
-"""Load a released state's weights, optimizers, schedulers and loss scale."""
+"""Load a converted state's weights, optimizers, schedulers and loss scale."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ from shoal.fleet.state.scheduler_state import SchedulerState
 from shoal.fleet.state.wrapper_names import WrapperNames
 from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.other_modules import load_gradients
+from shoal.migrate.trainers import Weights
 
 
 def load_model_and_optimizers(
-    stored: dict[str, Any],
+    stored: Weights,
     model: nn.Module,
     optimizers: Sequence[Any],
     schedulers: Sequence[Any],
@@ -35,17 +36,15 @@ def load_model_and_optimizers(
         UsageError: The script has another model, frozen base or optimizer than the run.
     """
     model = weights.unwrap_compiled(model)
-    if output := stored["extra"].get("shoal.sync", {}).get("final"):  # of a finished sync rule
-        stored = stored | {"model": stored["model"] | output["model"]}
-    state = fill_base_weights(dtensors.unpack(stored), model)
+    state = fill_base_weights(dtensors.unpack(stored.state), model)
     if names := WrapperNames(state["model"], model.state_dict()):
         state |= rename_model_entries(state, names)
         state["optimizer"] = rename_parameters(state["optimizer"], names.rename)
     _load_weights(state, model)
 
     optimizers = list(map(unwrap_optimizer, optimizers))
-    if (updates := state["extra"].get("trainer.updates")) is not None:
-        # Those of manual optimization, followed by the scaler.
+    if stored.manual is not None:
+        updates = dtensors.unpack(stored.manual)
         for part, saved in zip([*optimizers, scaler], updates["parts"], strict=False):
             part.load_state_dict(saved)
         load_gradients(list(model.parameters()), updates["gradients"])
@@ -54,7 +53,7 @@ def load_model_and_optimizers(
         if scaler is not None and scaler.is_enabled() and state.get("loss_scale"):
             LossScale(**state["loss_scale"]).write_to(scaler)
     for index, scheduler in enumerate(schedulers):
-        if (saved := state["extra"].get(f"trainer.scheduler.{index}")) is not None:
+        if (saved := stored.schedulers.get(index)) is not None:
             SchedulerState(scheduler).load_state_dict(saved)
 
 
