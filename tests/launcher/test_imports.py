@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from shoal.check.script_check import WORKER_SCRIPT as CHECK_RUNNER
+from shoal.cli import SUBCOMMANDS
 from shoal.launcher.worker import module_main
 from shoal.launcher.worker.worker_main import find_import_root
 from shoal.papers.recipes.config import WORKER_SCRIPT as RECIPE_RUNNER
@@ -29,7 +30,7 @@ def test_a_plain_run_imports_no_other_command_and_no_study(tmp_path):
     commands = {
         name.removeprefix("shoal.cli.") for name in modules if name.startswith("shoal.cli.")
     }
-    assert commands == {"run", "torchrun", "options", "help"}
+    assert commands & set(SUBCOMMANDS) == {"run"}
     assert "shoal.launcher.node" in modules
     unused = ["study", "recipes", "simulation", "engines", "workloads", "trials", "reproduce"]
     assert not modules & {f"shoal.{name}" for name in [*unused, "fleet.sync"]}

@@ -11,6 +11,7 @@ from shoal.launcher.size_placeholders import BatchSplit, check_placeholders, fil
 from shoal.launcher.supervisor.checkpoint_wait import CheckpointWait, count_unsaved
 from shoal.launcher.supervisor.resize_policy import Ending, choose_size, may_be_caused_by_size
 from shoal.launcher.supervisor.resizes import TrainedSize, find_trained_size
+from shoal.migrate.events import upgrade_events
 
 
 def test_every_size_that_divides_the_batch_keeps_it():
@@ -70,7 +71,7 @@ def test_which_failures_point_to_the_size(culprit, before_step, after_step):
 def test_an_attempts_end_keeps_what_is_known_of_its_schedule():
     trained = {"kind": "trained_size", "workers": 2, "schedule_counts_workers": True}
     ended = {"kind": "attempt_end", "workers": 2, "steps": 5, "reason": "stop"}
-    assert find_trained_size([trained, ended]) == TrainedSize(2, True)
+    assert find_trained_size(upgrade_events([trained, ended])) == TrainedSize(2, True)
 
 
 def step_at(*times):

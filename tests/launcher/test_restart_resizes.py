@@ -15,6 +15,7 @@ from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership import mode
 from shoal.launcher.supervisor.checkpoint_wait import describe_unsaved
 from shoal.launcher.supervisor.resizes import TrainedSize, find_trained_size
+from shoal.migrate.events import upgrade_events
 from tests.launcher.fake_restarts import FakeRun
 
 HELD = {"global_batch": 32, "local_batch": 4, "arguments": ("--accumulate={accumulation}",)}
@@ -155,8 +156,8 @@ def test_the_size_of_an_earlier_release_is_that_of_its_last_attempt_with_steps()
         return {"kind": "attempt_end", "workers": workers, "steps": steps, "reason": reason}
 
     events = [end(4, 9, "resize"), end(2, 5, "resize"), end(1, 0, "failure")]
-    assert find_trained_size(events) == TrainedSize(2)
-    assert find_trained_size([*events, end(2, 7, "finish")]) is None
+    assert find_trained_size(upgrade_events(events)) == TrainedSize(2)
+    assert find_trained_size(upgrade_events([*events, end(2, 7, "finish")])) is None
 
 
 def test_a_schedule_that_counts_workers_fixes_the_size(start):

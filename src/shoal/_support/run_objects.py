@@ -6,8 +6,8 @@ A run starts only where none of shoal's names is taken, so its journals and chec
 script's files can have any name, so each upload has a label that names the run.
 
 The first launch also writes a labeled mark, with the time of the newest object before it. That spares a
-request for each older object. A run without a valid mark was stored by release 0.8 or earlier, or was copied
-here. Its files may lack labels, so all that exist by then count as its own.
+request for each older object. A run without a valid mark may have been copied here. Its files may lack
+labels, so all that exist by then count as its own.
 """
 
 from __future__ import annotations

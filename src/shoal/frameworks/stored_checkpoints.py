@@ -9,12 +9,13 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from shoal._support.bucket import BucketError, read_modified_ns
+from shoal._support.bucket import BucketError
 from shoal._support.bucket_keys import OTHER_VERSIONS
 from shoal._support.bucket_requests import WorkerBucket
 from shoal._support.file_versions import shorten
 from shoal._support.worker_env import worker_env
 from shoal.fleet.checkpoint import bucket_files
+from shoal.migrate.buckets import read_modified_ns
 
 _log = logging.getLogger(__name__)
 

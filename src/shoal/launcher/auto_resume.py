@@ -127,20 +127,13 @@ def _read_command(events: Sequence[Mapping[str, Any]]) -> Description | None:
     ]
     if not starts:
         return None
-    last = starts[-1]
-    # Before 0.9.0, a start stored neither its options as they were typed, nor its configurations.
-    command = last.get("command") or {
-        "script": last["train_script"],
-        "script_sha256": last.get("script_sha256"),
-        "arguments": mask_secrets(last["arguments"]),
-        "configurations": {},
-    }
-    if not all("command" in row for row in starts):
-        return {**command, "options": None}
+    commands = [row["command"] for row in starts]
+    if any(command["options"] is None for command in commands):  # They are unknown.
+        return {**commands[-1], "options": None}
     options: dict[str, str] = {}
-    for row in starts:
-        options = _update_options(options, row["command"]["options"])
-    return {**command, "options": options}
+    for command in commands:
+        options = _update_options(options, command["options"])
+    return {**commands[-1], "options": options}
 
 
 def _list_differences(stored: Description, own: Description, is_finished: bool) -> Iterator[str]:

@@ -25,6 +25,7 @@ from shoal._support.urls import parse_url
 from shoal._support.worker_env import TOKEN_VARIABLE, worker_env
 from shoal.distributed.control.failover import LOCK_FILE
 from shoal.errors import ShoalError, UsageError
+from shoal.migrate.events import upgrade_events
 
 RUNS = Path("runs")
 CONTROL_FILE = "control.json"
@@ -103,9 +104,10 @@ def has_trained(run_dir: Path) -> bool:
     return False
 
 
-def read_events(run_dir: Path) -> list[dict[str, object]]:
+def read_events(run_dir: Path) -> list[dict[str, Any]]:
+    """Return the run's events, in today's format."""
     path = run_dir / "events.jsonl"
-    return read_series(path) if path.exists() else []
+    return upgrade_events(read_series(path)) if path.exists() else []
 
 
 def is_complete(checkpoint: Path) -> bool:

@@ -27,11 +27,12 @@ from shoal._support.bucket import BucketError
 from shoal._support.bucket_requests import WorkerBucket
 from shoal._support.file_versions import shorten
 from shoal._support.fs import atomic_path
-from shoal._support.upload_notes import Role, name_key
+from shoal._support.upload_notes import Role
 from shoal._support.worker_env import worker_env
 from shoal.errors import ResumableStop, UsageError
 from shoal.fleet.checkpoint import bucket_files
 from shoal.fleet.checkpoint.earlier_files import list_writers, wait_for_writers
+from shoal.migrate.buckets import list_possible_keys
 
 _log = logging.getLogger(__name__)
 
@@ -159,9 +160,9 @@ class BestCheckpoint:
 
         def write(target: Path) -> None:
             wait_for_writers(bucket, Role.FORMER)
-            prefix = bucket_files.name_key(self.path)
-            if not bucket.list(prefix):  # Up to 0.7, keys followed a script's change of directory.
-                prefix = name_key(self.path, worker_env.require_run_dir(), Path.cwd())
+            run_dir = worker_env.require_run_dir()
+            prefixes = list_possible_keys(bucket_files.name_key(self.path), self.path, run_dir)
+            prefix = next(filter(bucket.list, prefixes), prefixes[0])
             for key in bucket.list(prefix):
                 if not key.endswith(OPTIMIZER_NAME):
                     bucket.download_to(key, target / key.removeprefix(f"{prefix}/"))

@@ -3,11 +3,10 @@
 A script derives its schedule, its rate or its batch from the world size of its set-up. So all workers that
 start afresh see the run's first size if the steps are still those of that size: the run splits its global
 batch, or it begins again at step 0. Otherwise they see the number that the run wants. So does a run under a
-constant batch, as in the releases that had no other, unless it began by splitting that batch. With
-``--world-size``, they always see that.
+constant batch, unless it began by splitting that batch. With ``--world-size``, they always see that.
 
-The ``start_size`` and ``describe`` events store all of it. A run that has trained under a release that wrote
-no ``start_size`` never gets one, since its first size is unknown. A trainer's takes that of its first step.
+The ``start_size`` and ``describe`` events store all of it. A run that has trained without a ``start_size``
+never gets one, since its first size is unknown. A trainer's takes that of its first step.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class LocalSteps:
             if isinstance(event.get("group"), int)
         }
         self.has_groups = len(set(self._group_of.values())) > 1
-        # Earlier releases did not record a worker's samples.
+        # Without each worker's own samples, the steps cannot be summed by time.
         is_counted = all(row.keys() >= {"own_samples", "step", "time"} for row in rows)
         self.is_uneven = is_counted and (self.has_groups or _find_trigger(events) != "fixed")
         self._restarts = _list_restarts(read, events, sorted(starts))

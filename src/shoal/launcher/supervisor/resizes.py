@@ -58,13 +58,10 @@ def find_trained_size(events: Iterable[Mapping[str, Any]]) -> TrainedSize | None
     """Return the size at which earlier launches left a run, unless it had finished."""
     found = None
     for event in events:
-        is_attempt = event.get("kind") == "attempt_end"
         if event.get("kind") == "trained_size":
             found = TrainedSize(event["workers"], event["schedule_counts_workers"])
-        elif is_attempt and event["reason"] == "finish":
+        elif event.get("kind") == "attempt_end" and event["reason"] == "finish":
             found = None
-        elif is_attempt and event["steps"] and (not found or found.workers != event["workers"]):
-            found = TrainedSize(event["workers"])  # An earlier release has only this event.
     return found
 
 
@@ -95,9 +92,7 @@ class ResizeCoordinator:
         self._wall_clock = wall_clock
         stored = [event for event in events if event.get("kind") == "trained_size"]
         self._has_described_change = len({event["workers"] for event in stored}) > 1
-        # An earlier release let the order follow each size.
-        last = self._trained.workers if self._trained else 0
-        self._order_size: int = stored[-1].get("order_workers", last) if stored and last else last
+        self._order_size: int = stored[-1]["order_workers"] if self._trained else 0
 
         self._lock = threading.RLock()
         self._requested = NO_LIMIT  # a smaller size, until the workers beyond it are dismissed
@@ -434,8 +429,7 @@ class ResizeCoordinator:
     def record_last_reports(self) -> None:
         """Store what an attempt has shown, if the run ends with it."""
         with self._lock:
-            if self._trainer is not None:
-                self._record_size(self._modes.attempt)
+            self._record_size(self._modes.attempt)
 
     def judge(
         self, ending: Ending, culprit: WorkerRecord | None, ended: Sequence[WorkerRecord]

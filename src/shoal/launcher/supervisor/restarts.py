@@ -575,9 +575,9 @@ class RestartCoordinator:
         counts = {"steps": attempt.steps if has_report else None, "lost_steps": lost_steps}
         if self.modes.restarts_trainer:
             self._announce_resume()
-            self._resizes.record_last_reports()
             self._has_saved_steps |= attempt.has_saved_steps
             counts = self._count_trainer_steps(is_finished=reason == "finish")
+        self._resizes.record_last_reports()
         self.outputs.record(
             "attempt_end",
             number=attempt.number,

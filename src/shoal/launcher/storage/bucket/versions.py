@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
 
-from shoal._support.bucket import Bucket, StoredObject, read_modified_ns
+from shoal._support.bucket import Bucket, StoredObject
 from shoal._support.bucket_keys import EXTERNAL_FILES, OTHER_VERSIONS, is_script_output
 from shoal._support.run_objects import RunObjects
 from shoal._support.upload_notes import UploadNotes
+from shoal.migrate.buckets import read_modified_ns
 
 _MAX_LABEL_LENGTH = 1500  # S3 allows 2 KB for all.
 
@@ -49,6 +50,7 @@ class VersionKeeper:
                     return  # A set-up has made it again.
                 else:
                     key = _name_version(self._machine, key)
+        # Some proxies drop a header that has an underscore.
         labels = self._own.label | {"machine": self._machine, "modified": str(status.st_mtime_ns)}
         if self._notes.setup_stamps.get(name) == (status.st_size, status.st_mtime_ns):
             labels["origin"] = "setup"  # A new primary that has made it too need not download it.
