@@ -13,10 +13,13 @@ process is killed in any function here, the version is whole at ``path``, at ``p
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import io
+import itertools
 import os
 import shutil
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -25,6 +28,8 @@ from shoal._support.fs import atomic_path
 from shoal._support.heap import list_instances
 
 _SAMPLE_BYTES = 1 << 16
+# Trainer's push_to_hub leaves out the names that start with an underscore, but not hidden ones.
+_OTHER_VERSIONS = "_shoal-other-versions"
 
 
 @dataclass(frozen=True)
@@ -96,6 +101,50 @@ class KeptVersion:
 
     def drop(self) -> None:
         self.place.unlink(missing_ok=True)
+
+
+def keep_version(candidates: Sequence[KeptVersion], *, needs_content: bool) -> KeptVersion | None:
+    """Keep a file's present version in the first place that takes a hard link, and return that.
+
+    If none does, the last place gets a copy, or the file itself unless the change ``needs_content``.
+    """
+    for version in candidates:
+        if version.link():
+            return version
+    if needs_content:
+        candidates[-1].copy()
+    else:
+        candidates[-1].take()
+    return None
+
+
+def move_aside(
+    file: Path, directory: Path, fallback: Path | None = None, *, version_of: Path | None = None
+) -> Path:
+    """Move a version that loses to a directory of other versions, and return the directory that took it.
+
+    Args:
+        fallback: A directory on the file's own disk. With it, nothing is copied to another, which may be full.
+        version_of: The path after which it is named, if that is not ``file``.
+    """
+    path = version_of or file
+    if fallback is not None:
+        try:
+            os.rename(file, _name_new_version(path, directory))
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            directory = fallback / _OTHER_VERSIONS / directory.name
+        else:
+            return directory
+    shutil.move(file, _name_new_version(path, directory))
+    return directory
+
+
+def _name_new_version(path: Path, directory: Path) -> str:
+    first = name_version(path, directory)
+    names = itertools.chain([str(first)], (f"{first}.{n}" for n in itertools.count(1)))
+    return next(name for name in names if not os.path.lexists(name))
 
 
 def name_version(path: Path, directory: Path) -> Path:

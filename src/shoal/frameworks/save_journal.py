@@ -9,11 +9,9 @@ save, or an undo, that is killed at any point can still be undone.
 
 from __future__ import annotations
 
-import errno
 import itertools
 import logging
 import os
-import shutil
 import threading
 import time
 import uuid
@@ -25,15 +23,20 @@ from typing import Any, NamedTuple
 
 from shoal._support import journal
 from shoal._support.file_events import Action, Change, add_listener, remove_listener
-from shoal._support.file_versions import KeptVersion, is_directory, name_version, shorten
+from shoal._support.file_versions import (
+    KeptVersion,
+    is_directory,
+    keep_version,
+    move_aside,
+    shorten,
+)
 from shoal._support.patches import Patch, Undo
 
 _log = logging.getLogger(__name__)
 
-# These are beside the framework's files, if the run directory is on another file system.
+# These files are beside the framework's, if the run directory is on another file system.
 # Trainer's push_to_hub leaves out the names that start with an underscore, but not hidden ones.
 _KEPT_PREFIX = "_shoal-kept-"
-_OTHER_VERSIONS = "_shoal-other-versions"
 _LISTENER = Patch(
     "The same audit hook and save functions as in a repeated set-up",
     active="From a trainer's or an `Accelerator`'s first save until training ends",
@@ -281,21 +284,13 @@ class SaveJournal:
 
 
 def _keep(candidates: list[KeptVersion], *, needs_content: bool) -> KeptVersion | None:
-    """Keep a file's present version in the first place that works. Return it if it is a hard link."""
-    for version in candidates:
-        if version.link():
-            return version
-    beside_file = candidates[-1]
+    """A save goes on even if its earlier version cannot be kept."""
     try:
-        if needs_content:
-            beside_file.copy()
-        else:
-            beside_file.take()
+        return keep_version(candidates, needs_content=needs_content)
     except OSError as error:
-        _log.warning(
-            "Cannot keep %s (%s). It will not return if the run goes back.", beside_file.path, error
-        )
-    return None
+        path = candidates[0].path
+        _log.warning("Cannot keep %s (%s). It will not return if the run goes back.", path, error)
+        return None
 
 
 def name_rewind(run_dir: Path) -> Path:
@@ -308,18 +303,6 @@ def name_rewind(run_dir: Path) -> Path:
 def resolve_entry(path: Path) -> Path:
     """Return the path as a journal has it. A link to a file, such as ``last.ckpt``, is not followed."""
     return path.resolve() if path.is_dir() else path.parent.resolve() / path.name
-
-
-def move_aside(path: Path, directory: Path, fallback: Path) -> Path:
-    """Return the directory that took the file. The run's own disk may be too small for a copy."""
-    try:
-        os.rename(path, name_version(path, directory))
-    except OSError as error:
-        if error.errno != errno.EXDEV:
-            raise
-        directory = fallback / _OTHER_VERSIONS / directory.name
-        shutil.move(path, name_version(path, directory))
-    return directory
 
 
 def _read_version(path: Path) -> list[int] | None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
-import itertools
 import json
 import os
 import re
@@ -27,7 +26,8 @@ from shoal._support.file_versions import (
     Version,
     is_directory,
     is_text,
-    name_version,
+    keep_version,
+    move_aside,
     read_version,
     shorten,
 )
@@ -116,8 +116,8 @@ class KeptFiles:
         link = "" if is_directory(path) else str(self._choose_link(path))
         record = Record(str(path), link, users=[self._name], writers=[self._name])
         self.write(record)
-        if record.version is not None and not record.version.link():
-            record.version.copy()
+        if record.version is not None:
+            keep_version([record.version], needs_content=True)
         return record
 
     def put_back_all(self, open_paths: Collection[Path] = ()) -> None:
@@ -232,9 +232,7 @@ class KeptFiles:
         """Store ``file``, if it exists, as another version of ``path``."""
         if not os.path.lexists(file):
             return
-        first = name_version(path, self._other_versions)
-        names = itertools.chain([str(first)], (f"{first}.{n}" for n in itertools.count(1)))
-        shutil.move(file, next(name for name in names if not os.path.lexists(name)))
+        move_aside(file, self._other_versions, version_of=path)
         self._has_other_versions = True
 
     def _name_record(self, path: Path) -> Path:
