@@ -186,7 +186,6 @@ def convert_state(
     position = _find_position(adapter["position"], epoch, completed_epochs)
     stop, order = adapter.get("stop", {}), adapter.get("order")
     script = parts.get("shoal.script_state", {})
-    attributes_up_to_0_4 = state.get("attributes", {})
     return ConvertedState(
         name=checkpoint.parent.name,
         is_past=is_past,
@@ -198,7 +197,7 @@ def convert_state(
         seed=state["progress"]["seed"] if order is None else order["seed"],
         is_own_order=order is None,
         epoch_generators=_list_generators(adapter.get("rank_generators"), position.epoch),
-        layer_attributes=parts.get("shoal.attributes", attributes_up_to_0_4),
+        layer_attributes=parts.get("shoal.attributes", {}),
         script_attributes=[_describe_attribute(*item) for item in script.get("values", {}).items()],
         rank_table=parts.get("shoal.ranks"),
         totals=script.get("totals", {}),
