@@ -58,18 +58,15 @@ def judge_stored_runs() -> ReproductionResult:
 
 
 def read_stored_verdicts(results: Path = RESULTS) -> dict[str, ClaimResult]:
-    """Return the tested claims of the small-scale reproductions, by their current ids."""
+    """Return the tested claims of the small-scale reproductions, by their ids."""
     verdicts = {}
     for path in sorted(results.glob("small-scale/*.json")):
         stored = json.loads(path.read_text("utf-8"))
-        paper = load_paper(stored["name"])
         for claim in stored["claims"]:
-            claim.pop("former_id", None)
-            id = paper.get_current_id(claim["id"])
             verdict = ClaimVerdict(claim["verdict"])
             reason = stored.get("not_shown", {}).get(claim["id"], "")
             if verdict is not ClaimVerdict.NOT_RUN:
-                verdicts[id] = ClaimResult(**claim | {"id": id, "verdict": verdict}, reason=reason)
+                verdicts[claim["id"]] = ClaimResult(**claim | {"verdict": verdict}, reason=reason)
     return verdicts
 
 

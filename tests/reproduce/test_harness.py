@@ -60,25 +60,6 @@ def test_no_two_reproductions_share_an_id() -> None:
     assert [id for id, count in counts.items() if count > 1] == []
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_a_former_id_names_one_claim(name) -> None:
-    claims = load_paper(name).claims
-    names = [*claims, *(claim.former_id for claim in claims.values() if claim.former_id)]
-    assert len(set(names)) == len(names)
-
-
-@pytest.mark.parametrize("model", ["fcn", "ssd"])
-@pytest.mark.parametrize("comparison", ["static", "linear", "spike"])
-def test_only_accepts_a_former_id(model, comparison, tmp_path: Path) -> None:
-    paper, ran = load_paper("models"), []
-    experiments = [
-        replace(e, run=lambda context: ran.append(context.experiment.name), check="")
-        for e in paper.experiments
-    ]
-    run(replace(paper, experiments=experiments), tmp_path, only=[f"dynamic-{model}-{comparison}"])
-    assert ran == [f"dynamic-{model}"]
-
-
 def test_claims_of_skipped_experiments_are_not_run_all(tmp_path: Path) -> None:
     result = run_all(tmp_path, replace(resumable("A"), when="full"), resumable("B"), is_quick=True)
     assert [claim.verdict for claim in result.claims] == ["not run"] * 2

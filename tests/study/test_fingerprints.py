@@ -88,9 +88,9 @@ def test_subclass_of_versioned_layer_is_hashed_by_source():
 
 def test_legacy_study_keeps_its_trials_across_a_library_upgrade(install, tmp_path):
     workload = make_workload(install(LIBRARY))
-    assert workload.legacy_fingerprint != workload.fingerprint
+    assert workload.compute_fingerprint(by_source=True) != workload.fingerprint
     study = replace(spec(), workload=workload)
-    old = replace(study, recorded_fingerprint=workload.legacy_fingerprint)
+    old = replace(study, recorded_fingerprint=workload.compute_fingerprint(by_source=True))
     directory = StudyDirectory(tmp_path / "study")
     directory.begin({"hash": old.hash, "confirm_seeds": 0, "spec": old.canonical()})
     key = old.searches()[0]
@@ -165,7 +165,9 @@ def test_study_that_began_with_its_data_read_once_resumes_that_way(
 
     data = make_dataset()
     frozen = replace(base, train=[data[index] for index in range(64)])
-    old = replace(spec(), workload=frozen, recorded_fingerprint=frozen.legacy_fingerprint)
+    old = replace(
+        spec(), workload=frozen, recorded_fingerprint=frozen.compute_fingerprint(by_source=True)
+    )
     directory = StudyDirectory(tmp_path / "study")
     directory.begin({"hash": old.hash, "confirm_seeds": 0, "spec": old.canonical()})
     for _ in range(2):
@@ -221,7 +223,7 @@ def test_a_study_that_a_release_began_on_this_python_resumes(monkeypatch):
             "shoal.study.workloads.generated_methods.list_members", lambda k: vars(k).values()
         )
         recorded = replace(workload).fingerprint
-    assert recorded not in (workload.fingerprint, workload.legacy_fingerprint)
+    assert recorded not in (workload.fingerprint, workload.compute_fingerprint(by_source=True))
     study = replace(spec(), workload=workload, recorded_fingerprint=recorded)
     assert study.matches_workload(workload)
     assert not study.matches_workload(replace(workload, name="other"))

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any, cast
+
 MOVED = {
+    "shoal.engines": "shoal.study.engines",
     "shoal.fleet.batch_policy": "shoal.fleet.step.batch_policy",
     "shoal.recipes.tasks": "shoal.papers.recipes.tasks",
     "shoal.reproduce": "shoal.papers.reproduce",
+    "shoal.simulation": "shoal.papers.simulation",
+    "shoal.simulation.network": "shoal.study.network",
     "shoal.study.recipes": "shoal.recipes",
     "shoal.study.recipes.tasks": "shoal.papers.recipes.tasks",
     "shoal.trials": "shoal.study.trials",
@@ -35,3 +40,15 @@ def find_reference(reference: str) -> str:
     """Return the present form of ``package.module:function``. A file's or a built-in name stays."""
     module, colon, name = reference.rpartition(":")
     return f"{find_module(module)}{colon}{name}"
+
+
+def upgrade_references(settings: Any) -> Any:
+    """Return stored settings with the present reference of each ``workload`` in them."""
+    if not isinstance(settings, dict):
+        return settings
+    return {
+        key: find_reference(value)
+        if key == "workload" and isinstance(value, str)
+        else upgrade_references(value)
+        for key, value in cast("dict[str, Any]", settings).items()
+    }

@@ -129,7 +129,7 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     notes += _note_incomplete([path, *sorted(directory.glob("metrics/*.jsonl"))])
     read_events = read_series if thinned else read
     events = read_events(path) if path.exists() else []
-    config = mask_secrets(configuration(config, events))  # Earlier releases stored them.
+    config = mask_secrets(configuration(config, events))  # A page may be passed on.
     read_workers = partial(read_metrics, directory, may_thin=thinned)
     rows, _ = merge_workers(read_workers())
     lineage = select_committed(rows, events)
@@ -388,7 +388,7 @@ def _summarize_workers(
     micro_batch: object,
     local: LocalSteps | None,
 ) -> tuple[WorkerActivity, ...]:
-    """Summarize workers in order of appearance. Earlier releases' sample counts require ``micro_batch``."""
+    """Summarize workers in order of appearance. Rows without a count of samples need ``micro_batch``."""
     came, went = _describe_membership(events)
     resumed_steps = list_finite([row for row in events if row.get("kind") == "resume"], "step")
     ids = {row["row"] for row in chain}

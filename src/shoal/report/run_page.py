@@ -73,7 +73,7 @@ def write_run_page(
 
 
 def _describe_round_cost(run: RunData) -> str:
-    """Runs of 0.7 and earlier have no such totals."""
+    """Return no text if the summary lacks the rounds' totals."""
     rounds = get_section(run.summary, "rounds")
     is_whole = all(list_finite([rounds], key) for key in ("count", "payload_bytes"))
     share = next(iter(list_finite([rounds], "time_share")), None)

@@ -135,9 +135,7 @@ def _remove_secrets(directory: StudyDirectory, spec: StudySpec) -> StudySpec:
     if (directory.path / "study.json").exists():
         _, stored = open_study(directory.path)
         if stored.workload_parameters == spec.workload_parameters:
-            return (
-                spec  # An earlier release has stored them, and they are in its trials' addresses.
-            )
+            return spec  # This study has stored them, and they are in its trials' addresses.
     return replace(spec, workload_parameters=masked)
 
 
@@ -156,7 +154,7 @@ def _describe_study(
         # A relative path lets the user move the study and its workload together.
         content["base"] = os.path.relpath(spec.base, directory.path)
     if spec.script is None and spec.fingerprint != spec.resolved.fingerprint:
-        # A legacy fingerprint cannot be recomputed after a package upgrade; this one can.
+        # The recorded one may not be computable after a package upgrade; this one is.
         content["migrated_fingerprint"] = spec.resolved.fingerprint
     return content
 

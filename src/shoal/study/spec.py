@@ -14,13 +14,15 @@ from typing import Literal
 
 from shoal._support.config import error_context
 from shoal.errors import UsageError
+from shoal.migrate.modules import upgrade_references
+from shoal.migrate.studies import EARLIER_FINGERPRINTS
 from shoal.scaling import schedules
 from shoal.study.grid import Grid
 from shoal.study.studied_script import StudiedScript
 from shoal.study.trials.curve_spec import SCHEDULE_PARAMETERS, SCRIPT, CurveSpec
 from shoal.study.trials.records import Budget, Goal, SearchKey, hardest
 from shoal.study.workloads.load import load_workload
-from shoal.study.workloads.workload import LAZY_PREFIX, Workload, list_earlier_fingerprints
+from shoal.study.workloads.workload import LAZY_PREFIX, Workload
 
 __all__ = ["FORMAT", "StudySpec", "canonical_json"]
 
@@ -50,7 +52,7 @@ class StudySpec:
         allow_batch_norm: Accept a model with BatchNorm.
         base: Directory for a relative ``workload`` path. It is not part of the study's identity.
         recorded_fingerprint: The workload fingerprint stored in a study directory.
-        migrated_fingerprint: The current equivalent of a recorded legacy fingerprint.
+        migrated_fingerprint: The computed equivalent of a recorded fingerprint that has another form.
 
     Raises:
         UsageError: A value is out of range, or the goals do not share one validation metric.
@@ -193,10 +195,13 @@ class StudySpec:
             return True
         if self.migrated_fingerprint is not None:
             return self.migrated_fingerprint == workload.fingerprint
-        return self.recorded_fingerprint in list_earlier_fingerprints(workload)
+        return any(
+            self.recorded_fingerprint == workload.compute_fingerprint(**options)
+            for options in EARLIER_FINGERPRINTS
+        )
 
     def with_fingerprint(self, recorded: str) -> StudySpec:
-        """Return a copy that derives trial addresses from an older fingerprint of its workload."""
+        """Return a copy that derives trial addresses from another fingerprint of its workload."""
         workload = replace(self, recorded_fingerprint=recorded)._as_recorded(self.resolved)
         spec = replace(
             self, recorded_fingerprint=recorded, migrated_fingerprint=workload.fingerprint
@@ -296,7 +301,7 @@ class StudySpec:
 
     def _fixed(self) -> str:
         """Serialize the settings that an extension must not change."""
-        facts = self._identity()
+        facts = upgrade_references(self._identity())
         for key in ("repeats", "global_batches", "curves", "budget"):
             del facts[key]
         return canonical_json([facts, float(self.budget.kappa), self.budget.full])

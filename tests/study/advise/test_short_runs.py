@@ -193,7 +193,7 @@ def test_constant_rate_is_evaluated_several_times_and_older_journals_open(server
     assert short.value < short.late_value < 1.2 * short.value
     brief = runs.train(own, 64, 8, 1.0)
     assert brief.value < brief.late_value
-    assert runs.list_stored(own) == [short, brief] and not runs.list_stored(own, only_legacy=True)
+    assert runs.list_stored(own) == [short, brief] and not runs.list_stored(own, only_table=True)
     del row["validates_at"], row["late_value"]  # as in 0.4.0
     journal.write_text(json.dumps(row) + "\n")
     runs = WholeRuns(server, script, journal, "val/loss", averages=True)

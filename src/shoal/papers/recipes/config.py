@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -14,6 +13,7 @@ from typing import Any, NoReturn
 
 from shoal._support.config import ConfigTable, error_context, parse_toml, read_toml, suggest
 from shoal.errors import UsageError
+from shoal.migrate.studies import find_stored_task_parameters
 
 WORKER_SCRIPT = Path(__file__).with_name("__main__.py")
 _NAMED_TABLES = ("optimizer", "schedule", "scaling", "rule")
@@ -81,8 +81,6 @@ class Recipe:
             settings[key] = old | value if isinstance(old, dict) else value
         sources = {**self.sources, **dict.fromkeys(_flatten(values), source)}
         return replace(self, settings=settings, sources=sources)
-
-    override = with_settings  # its released name
 
     def select(self, variant: str) -> Recipe:
         """Apply a variant."""
@@ -223,17 +221,9 @@ def _check_settings(table: ConfigTable) -> None:
             raise UsageError(f"optimizer.{key} must be positive and finite, got {value}.")
 
 
-# With hidden layers, VGG-16's module 2 is a dropout and has no weight.
-_LINEAR_HEAD = re.compile(rb'("|model\.)2\.weight"')
-
-
 def match_checkpoint(recipe: Recipe, run_dir: Path) -> Recipe:
-    """Keep the one-layer VGG-16 head of shoal 0.2.0 if the run's checkpoints have it."""
+    """Return the recipe whose model fits the run's checkpoints."""
     parameters = recipe.settings.get("workload_parameters", {})
-    is_vgg = recipe.is_built_in and parameters.get("model") == "vgg16"
-    if not is_vgg or "hidden_layers" in parameters:
-        return recipe
-    states = run_dir.glob("checkpoints/**/step-*/state.json")
-    if any(_LINEAR_HEAD.search(path.read_bytes()) for path in states):
-        return recipe.with_settings({"workload_parameters": {"hidden_layers": 0}}, "ours")
+    if recipe.is_built_in and (stored := find_stored_task_parameters(parameters, run_dir)):
+        return recipe.with_settings({"workload_parameters": stored}, "ours")
     return recipe

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import shlex
-from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
@@ -29,7 +28,6 @@ def run_paper(paper: Paper, options: ReproductionOptions, stream: TextIO) -> Rep
         UsageError: an option is invalid or a package is missing. Nothing was written.
         ResumableStop: an experiment stopped early. The finished part was written.
     """
-    options = replace(options, only=[paper.get_current_id(name) for name in options.only])
     _validate(paper, options)
     context = ExperimentContext(paper, options, stream)
     selected: list[Experiment] = []

@@ -18,6 +18,7 @@ from shoal._support.fs import write_json
 from shoal._support.limits import available_cpus
 from shoal._support.processes import die_with_parent
 from shoal.errors import ResumableStop, UsageError
+from shoal.migrate.modules import upgrade_references
 from shoal.papers.reproduce.result import to_json_value
 
 
@@ -52,12 +53,13 @@ class ResultCache:
         try:
             document = json.loads(path.read_text(encoding="utf-8"))
             fingerprint = document["fingerprint"]
+            settings = upgrade_references(document["settings"])
             values = document["values"]
         except (ValueError, KeyError, TypeError) as error:
             raise UsageError(
                 f"Cached result {path} is unreadable ({error}). Delete it to repeat that run."
             ) from error
-        if fingerprint != self.fingerprint:
+        if settings != to_json_value(self.settings):
             raise UsageError(
                 f"{path} was made with other settings (fingerprint {fingerprint}, expected "
                 f"{self.fingerprint}). Choose another --out or delete {self.directory}."

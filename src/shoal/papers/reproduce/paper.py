@@ -93,7 +93,6 @@ class Claim:
 
     Attributes:
         id: Unique among all reproductions.
-        former_id: Its id in earlier releases, which ``--only`` accepts and stored results may have.
         measure: A function of the experiment's data and ``arguments`` that returns a
             :data:`Measurement`. Without one, the data is the measurement.
         bounds: The claim is shown if every quantity meets its bound. A ``*`` in a name matches
@@ -111,7 +110,6 @@ class Claim:
     arguments: Settings = field(default_factory=dict)
     negligible: Sequence[float] = ()
     better: Settings = field(default_factory=dict)
-    former_id: str = ""
 
     def judge(self, data: Any, seeds: Sequence[int] = (), is_valid: bool = True) -> ClaimResult:
         """Measure and judge. Unless ``is_valid``, the value is reported but shows nothing."""
@@ -246,11 +244,6 @@ class Paper:
     extras: Mapping[str, str] = field(default_factory=dict)
     limit_flag: str = "--long-cells"
     single_threaded: bool = True
-
-    def get_current_id(self, name: str) -> str:
-        """Return the id of the claim that was once called ``name``, or else ``name`` itself."""
-        renamed = {claim.former_id: id for id, claim in self.claims.items() if claim.former_id}
-        return renamed.get(name, name)
 
 
 def load_paper(name: str) -> Paper:

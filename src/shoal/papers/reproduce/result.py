@@ -92,10 +92,6 @@ class ReproductionResult:
         """Return the contents of ``result.json``."""
         claims = [asdict(claim) for claim in self.claims]
         reasons = {claim["id"]: claim.pop("reason") for claim in claims}
-        for claim in claims:
-            declared = self.paper.claims.get(claim["id"])
-            if declared is not None and declared.former_id:
-                claim["former_id"] = declared.former_id
         document = {
             "name": self.paper.name,
             "claims": claims,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import MISSING, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal, cast, get_args
@@ -342,21 +342,12 @@ def _build[T](cls: type[T], table: ConfigTable, **parsed: object) -> T:
         if name in parsed or not (name in table or is_required):
             continue
         kind = _TOML_TYPES.get(str(entry.type).split()[0].partition("[")[0], str)
-        if kind in (int, float) and table.path:
-            _convert_number(table, name)
         value = table.values.get(name)
         if kind is int and isinstance(value, float) and value.is_integer():  # such as 1e5
             parsed[name] = int(value)
         else:
             parsed[name] = table.require(name, float if name in _MAY_BE_FRACTIONAL else kind)
     return cls(**parsed)
-
-
-def _convert_number(table: ConfigTable, key: str) -> None:
-    """Accept a quoted number or a boolean, as shoal 0.1.0 did in some nested tables."""
-    if isinstance(table.values.get(key), str | bool):
-        with suppress(ValueError):
-            table.values[key] = float(table.values[key])
 
 
 def _parse_named[T](table: ConfigTable, create: Callable[..., T]) -> T:
@@ -370,7 +361,6 @@ def _parse_optimizer(table: ConfigTable, base: Path | None) -> OptimizerConfig:
         raise UsageError(f"optimizer.betas must be two numbers, got {table.values['betas']}.")
     table.values |= table.table("options").values
     for key in ("lr", "clip", *OptimizerSpec(name=kind, base=base).numeric_options):
-        _convert_number(table, key)
         table.get(key, float)
     own = ("name", "kind", "options", "groups", "lr", "clip")
     return OptimizerConfig(
@@ -396,8 +386,6 @@ def _parse_network(table: ConfigTable) -> NetworkTopology:
 
 
 def _parse_slowdowns(table: ConfigTable) -> dict[int, float]:
-    for key in table:
-        _convert_number(table, key)
     return {_parse_worker(key, table): float(table.require(key, float)) for key in table}
 
 

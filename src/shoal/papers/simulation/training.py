@@ -130,14 +130,8 @@ class OptimizerConfig:
         """These settings in the shared form."""
         names = ("lr", "momentum", "weight_decay", "betas", "eps")
         given = {name: getattr(self, name) for name in names if getattr(self, name) is not None}
-        spec = OptimizerSpec(name=self.kind, groups=self.groups, base=self.base)
         options = {**given, **self.options}
-        if self.kind in SLOTS:
-            # Released simulations could give these optimizers each other's settings.
-            for name in [name for name in names if name in options and not spec.takes(name)]:
-                _log.warning("%s has no option %s, so it is ignored.", self.kind, name)
-                del options[name]
-        return replace(spec, options=options)
+        return OptimizerSpec(name=self.kind, options=options, groups=self.groups, base=self.base)
 
     @cached_property
     def stacked_kind(self) -> OptimizerName | None:

@@ -169,7 +169,7 @@ def measure_script(
         else:
             own = runs.train_own(batch, steps, limit=max_steps, imposes_batch=bool(final_batch))
             _check_size(script, batch, own.steps)
-        if not metric and _find_legacy_runs(runs, replace(own, value=None)):
+        if not metric and _find_whole_table(runs, replace(own, value=None)):
             own = replace(own, value=None)  # That advice had to compare the training loss.
         # The last run may take a few more samples than planned, while it waits for a validation.
         reserve = own.patience_steps * batch
@@ -270,7 +270,7 @@ class _ShortenedRuns:
         self._score = score
         self._max_batch = settings.find_max_batch(runs.script, own.global_batch)
         self._step_seconds: list[float] = []
-        self._legacy_runs = _find_legacy_runs(runs, own)
+        self._table_runs = _find_whole_table(runs, own)
         self._stored_growing = runs.list_stored(own, batch_growth=growing_batch.DOUBLES_AT)
 
     def measure_constant_batches(self) -> OptionTable:
@@ -283,7 +283,7 @@ class _ShortenedRuns:
             largest_wins=lambda estimate: self._tabulate(estimate).largest_wins(),
             epoch_samples=self._runs.script.samples,
             stored=_list_settings(self._runs.list_stored(own)),
-            first_runs=_list_settings(self._legacy_runs),
+            first_runs=_list_settings(self._table_runs),
             describe_loss=lambda loss: _describe_value(self._to_loss(loss), self._score),
         )
         return self._tabulate(estimate)
@@ -347,9 +347,9 @@ def _list_settings(runs: Sequence[WholeRun]) -> list[RunSettings]:
     return [RunSettings(run.global_batch, run.steps, run.lr_factor) for run in runs]
 
 
-def _find_legacy_runs(runs: WholeRuns, own: WholeRun) -> list[WholeRun]:
-    """Return the runs of an advice that 0.4.0 finished. Its last two had a larger batch."""
-    stored = runs.list_stored(own, only_legacy=True)
+def _find_whole_table(runs: WholeRuns, own: WholeRun) -> list[WholeRun]:
+    """Return the stored runs of a fixed table if it is complete. Its last two have a larger batch."""
+    stored = runs.list_stored(own, only_table=True)
     large = [run.train_loss for run in stored if run.global_batch > own.global_batch]
     return stored if len(large) >= 2 and any(map(math.isfinite, large)) else []
 

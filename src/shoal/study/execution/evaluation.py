@@ -30,6 +30,7 @@ from torch.nn import functional
 
 from shoal._support.torch_internals import own_buffers, own_parameters
 from shoal.errors import UsageError
+from shoal.migrate.studies import upgrade_trial_evaluation
 from shoal.study.engines.contract import Engine, TunedWeights
 from shoal.study.engines.eager import get_weights, load_weights
 from shoal.study.engines.task import DIVERGED_FACTOR, has_diverged
@@ -278,16 +279,15 @@ class TrialEvaluationState:
         }
 
     @classmethod
-    def from_state(cls, state: Mapping[str, Any], samples: int, goals: int) -> TrialEvaluationState:
-        """Invert :meth:`state_dict`. Older checkpoints have one ``kept`` for all goals, or none."""
+    def from_state(cls, state: Mapping[str, Any], samples: int) -> TrialEvaluationState:
+        """Invert :meth:`state_dict`."""
         bits = np.frombuffer(base64.b64decode(state["heavy"]), dtype=np.uint8)
-        kept = state.get("kept", 0)
         return cls(
             block_loss=float(state["block_loss"]),
             heavy=np.unpackbits(bits, count=samples).astype(bool),
             heavy_mean=state["heavy_mean"],
             met=set(state["met"]),
-            kept=[kept] * goals if isinstance(kept, int) else kept,
+            kept=state["kept"],
         )
 
 
@@ -490,7 +490,9 @@ class EvaluatorBase:
             )
         self._outcomes.clear()
         self._trials = {
-            int(number): TrialEvaluationState.from_state(entry, self._samples, len(self._goals))
+            int(number): TrialEvaluationState.from_state(
+                upgrade_trial_evaluation(entry, len(self._goals)), self._samples
+            )
             for number, entry in state["trials"].items()
         }
 

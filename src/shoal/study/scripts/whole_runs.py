@@ -18,6 +18,7 @@ from shoal._support.masking import mask_secrets
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.step.batch_policy import Growing
+from shoal.migrate.studies import find_table_runs
 from shoal.scaling.recorded import DECAYED_SHARE, RecordedSchedule, Settings
 from shoal.study.scripts.process import LoopPosition, TrialReport, TrialRequest, TrialServer
 from shoal.study.studied_script import StudiedScript
@@ -91,7 +92,7 @@ class WholeRuns:
 
         self._identity = (script.fingerprint(), script.path, mask_secrets(script.arguments), metric)
         rows: list[Any] = read(journal) if journal.exists() else []
-        self._legacy_keys = {row["key"] for row in rows if "late_value" not in row}
+        self._table_keys = find_table_runs(rows)
         self._runs = {row.pop("key"): WholeRun(**row) for row in rows}
 
     def train_own(
@@ -133,16 +134,16 @@ class WholeRuns:
         return self._train(overrides, global_batch, steps, own)
 
     def list_stored(
-        self, own: WholeRun, *, batch_growth: tuple[float, ...] = (), only_legacy: bool = False
+        self, own: WholeRun, *, batch_growth: tuple[float, ...] = (), only_table: bool = False
     ) -> list[WholeRun]:
         """List the stored results of :meth:`train` with this growth and seed 0, the oldest first.
 
         Args:
-            only_legacy: List only those that release 0.4.0 stored.
+            only_table: List only those that have filled a fixed table of settings.
         """
         stored: list[WholeRun] = []
         for key, run in self._runs.items():
-            if only_legacy and key not in self._legacy_keys:
+            if only_table and key not in self._table_keys:
                 continue
             overrides = _build_overrides(own, run.global_batch, run.steps, run.lr_factor)
             overrides = replace(overrides, batch_growth=batch_growth)

@@ -215,7 +215,7 @@ def with_rows[T](directory: Path, use: Callable[[Connection], T]) -> T:
                 _create_views(connection, directory, manifest)
                 return use(connection)
         except (OSError, _import_duckdb().IOException) as error:
-            # Compaction removes replaced parts, and earlier releases could compress journals.
+            # Compaction removes replaced parts, and a journal can be replaced by its compressed form.
             moved_on = read_manifest(directory).number != manifest.number
             gone = isinstance(error, FileNotFoundError)
             tries += 1

@@ -3,8 +3,8 @@
 The user's code is described by its source, shoal's by an explicit version, and installed packages
 by name. Upgrading a library or Python therefore does not invalidate a study.
 
-``fingerprint_v1.json`` holds the text that stands for version 1 of each of shoal's components. It
-is the text that shoal 0.1.0 hashed, so trial addresses stay the same. Never edit it.
+``fingerprint_v1.json`` holds the text that stands for version 1 of each of shoal's components.
+Trial addresses depend on it, so never edit it.
 """
 
 from __future__ import annotations
@@ -68,18 +68,17 @@ def versioned[Code](name: str, *, version: int, **settings: object) -> Callable[
     return decorate
 
 
-def describe_code(code: object, *, legacy: bool = False, raw: bool = False) -> str:
+def describe_code(code: object, *, by_source: bool = False, as_generated: bool = False) -> str:
     """Describe a callable and the values, functions and classes that it uses.
 
     The description follows closures, globals in the user's modules, ``functools.partial``
     arguments, instance attributes and config objects. It omits comments, docstrings and blank lines.
     Code without readable source is described by its name.
 
-    With ``legacy``, installed code is described by its source and config objects are skipped, as
-    in shoal 0.1.0. With ``raw``, the methods that Python adds to a class count as this interpreter
-    has made them, as in shoal 0.7.0 and earlier.
+    With ``by_source``, installed code is described by its source and config objects are skipped.
+    With ``as_generated``, the methods that Python adds to a class count as this interpreter has made them.
     """
-    walker = _CodeWalker(legacy, raw)
+    walker = _CodeWalker(by_source, as_generated)
     lines = list(walker.describe(code))
     # A queue instead of recursion: call chains in a project can be arbitrarily deep.
     while walker.pending:
@@ -88,10 +87,10 @@ def describe_code(code: object, *, legacy: bool = False, raw: bool = False) -> s
 
 
 class _CodeWalker:
-    def __init__(self, legacy: bool, raw: bool) -> None:
+    def __init__(self, by_source: bool, as_generated: bool) -> None:
         self.pending: deque[object] = deque()
-        self._legacy = legacy
-        self._raw = raw
+        self._by_source = by_source
+        self._as_generated = as_generated
         self._seen: set[int | str] = set()
         self._configs: list[object] = []
 
@@ -112,7 +111,7 @@ class _CodeWalker:
             yield from self._describe_values(vars(code))
         elif (source := _read_source(code)) is None:
             yield from self._describe_without_source(code)
-        elif not self._legacy and _is_library_code(code):
+        elif not self._by_source and _is_library_code(code):
             # The package, not the module: libraries move code between private modules.
             yield f"{_package_of(code)}.{getattr(code, '__qualname__', '')}"
             if inspect.isfunction(code) and _package_of(code) != "torch":
@@ -120,8 +119,8 @@ class _CodeWalker:
         else:
             yield from _strip_comments(source)
             if _package_of(code) != "torch":
-                yield from self._describe_values(_used_by(code, raw=self._raw))
-            if not self._legacy:
+                yield from self._describe_values(_used_by(code, as_generated=self._as_generated))
+            if not self._by_source:
                 yield from self._describe_values(_bound_to(code))
 
     def _describe_component(self, component: _Component) -> Iterator[str]:
@@ -165,7 +164,7 @@ class _CodeWalker:
                 self._seen.add(id(value))
                 yield f"{name} holds"
                 yield from self._describe_values(entries)
-            elif not self._legacy and (entries := _config_entries(value)) is not None:
+            elif not self._by_source and (entries := _config_entries(value)) is not None:
                 self._seen.add(id(value))
                 self._configs.append(entries)  # Keep them alive, so that no id is reused.
                 yield f"{name} has"
@@ -269,13 +268,15 @@ def _strip_comments(text: str) -> list[str]:
     return [line.rstrip() for line in lines if line.strip()]
 
 
-def _used_by(thing: object, *, raw: bool) -> dict[str, object]:
+def _used_by(thing: object, *, as_generated: bool) -> dict[str, object]:
     """Collect the closure values, globals and base classes that a function or class uses."""
     module = getattr(thing, "__module__", None) or ""
     found: dict[str, object] = {}
     parts: list[object] = [thing]
     if inspect.isclass(thing):
-        parts = list(vars(thing).values()) if raw else generated_methods.list_members(thing)
+        parts = (
+            list(vars(thing).values()) if as_generated else generated_methods.list_members(thing)
+        )
         found = {base.__name__: base for base in thing.__mro__[1:] if _is_user_code(base, module)}
     for part in parts:
         function = getattr(part, "__func__", getattr(part, "fget", part))
@@ -284,9 +285,9 @@ def _used_by(thing: object, *, raw: bool) -> dict[str, object]:
         names = _names(function.__code__)
         around = _imported_by(function.__code__, module) | function.__globals__
         found |= _resolve_names(names, around, module)
-        if raw or not generated_methods.is_generated(function):
+        if as_generated or not generated_methods.is_generated(function):
             found |= _closure_of(function)
-    if inspect.isclass(thing) and not raw:
+    if inspect.isclass(thing) and not as_generated:
         found |= generated_methods.describe_closures(thing)
     return found
 

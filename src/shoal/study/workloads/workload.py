@@ -204,7 +204,7 @@ class Workload:
         return len(data[0] if isinstance(data, tuple) else data)
 
     def read_once(self) -> Workload:
-        """Return this workload with its datasets read into tensors, as shoal 0.1.0 did.
+        """Return this workload with its datasets read into tensors.
 
         That allows the stacked engines, but freezes any augmentation.
 
@@ -239,7 +239,7 @@ class Workload:
                 "model or loss function and give it a default."
             )
         tuned = copy.copy(self)
-        for cached in ("fingerprint", "legacy_fingerprint", "_in_memory"):
+        for cached in ("fingerprint", "_in_memory"):
             vars(tuned).pop(cached, None)
         for name in ("model", "loss", "forward"):
             defaults = _list_options(getattr(self, name))
@@ -372,20 +372,16 @@ class Workload:
         Installed packages and code without readable source count by name. A dataset that is read on
         demand counts by its length and 32 evenly spaced samples.
         """
-        return self._hash(legacy=False)
+        return self.compute_fingerprint()
 
-    @cached_property
-    def legacy_fingerprint(self) -> str:
-        """The fingerprint of shoal 0.1.0, which also hashed the source of installed packages."""
-        return self._hash(legacy=True)
-
-    def _hash(self, *, legacy: bool, raw: bool = False) -> str:
-        describe = partial(describe_code, legacy=legacy, raw=raw)
+    def compute_fingerprint(self, *, by_source: bool = False, as_generated: bool = False) -> str:
+        """Compute :attr:`fingerprint`, or the form that a stored study has recorded in its place."""
+        describe = partial(describe_code, by_source=by_source, as_generated=as_generated)
         digest = hashlib.sha256()
         for part in [self.name, *_describe_model(self.build(0), self.model, describe)]:
             digest.update(part.encode() + b"\0")
         functions = {"loss": self.loss, **self.metrics}
-        if not legacy and functions["loss"] is not self.loss:
+        if not by_source and functions["loss"] is not self.loss:
             functions["train/loss"] = self.loss
         for name, function in functions.items():
             digest.update(f"{name}\0{describe(function)}\0".encode())
@@ -600,12 +596,6 @@ def materialize(data: Split | MapDataset, name: str = "data") -> Split:
             f"shape: {reason}. Pass (x, y) tensors or a map-style dataset, and set "
             "workload.collate if shapes vary."
         ) from error
-
-
-def list_earlier_fingerprints(workload: Workload) -> Iterator[str]:
-    """Yield the other fingerprints that a release may have recorded for a workload."""
-    yield workload.legacy_fingerprint
-    yield workload._hash(legacy=False, raw=True)
 
 
 def _describe_model(
