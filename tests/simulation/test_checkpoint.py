@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
+from shoal.migrate.simulations import EARLIER_FORMAT
 from shoal.papers.simulation import checkpoint
 from shoal.papers.simulation.config import ClusterEvent
 from shoal.papers.simulation.faults import WorkerFault
@@ -116,8 +117,11 @@ def test_a_damaged_checkpoint_is_refused_and_kept(tmp_path):
     assert path.exists()
 
 
-def test_a_checkpoint_from_before_the_rule_chose_keeps_the_papers_values(tmp_path):
-    earlier = checkpoint.SimulationCheckpoint(tmp_path, setup(Leader(sync_every=4, pull=0.1))).path
+def test_a_checkpoint_from_before_the_rule_chose_keeps_the_papers_values(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint, "_FORMAT", EARLIER_FORMAT)
+        papers = setup(Leader(sync_every=4, pull=0.1))
+        earlier = checkpoint.SimulationCheckpoint(tmp_path, papers).path
     config = setup(Leader(sync_every=4))
     assert config.rule.pull == 0.5
     assert checkpoint.SimulationCheckpoint(tmp_path, config).path != earlier

@@ -34,8 +34,6 @@ _MAX_UPDATE_RATIO = 5.0  # Healthy updates of a few small batches can differ alm
 _MAX_GAP_RATIO = 3.0
 # Near a loss of zero, a few batches decide a score, and most windows have none.
 _MARGIN_FACTOR = 1.5
-EARLIER_MARGIN = 0.5
-"""The default up to shoal 0.6, which stored runs keep."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -21,6 +21,7 @@ import torch
 from shoal._support.fs import atomic_path
 from shoal.errors import UsageError
 from shoal.fleet.state.unpickler import load_torch_file
+from shoal.migrate.simulations import EARLIER_FORMAT, list_stored_rules
 from shoal.papers.simulation.cluster import Scheduler
 from shoal.papers.simulation.config import SimulationConfig
 from shoal.papers.simulation.leases import PICKLED_FUNCTIONS
@@ -28,14 +29,12 @@ from shoal.papers.simulation.training import EagerTrainer
 from shoal.study.workloads.batches import GeneratorStates, hash_batch
 from shoal.study.workloads.fingerprint import describe_code
 from shoal.sync.leader import Leader
-from shoal.sync.leader_gated import EARLIER_MARGIN, LeaderGated
 from shoal.sync.periodic import PeriodicRule
 
 SAVE_SECONDS = 60.0
 """The time between checkpoints. The first comes after a tenth of it."""
 
-# The release that introduced the pickled classes. They must go on loading its checkpoints.
-_FORMAT = "0.4.0"
+_FORMAT = "2"
 
 _log = logging.getLogger(__name__)
 
@@ -108,46 +107,28 @@ def _read(path: Path) -> tuple[Scheduler, Any]:
 
 
 def _choose_name(directory: Path, setup: SimulationConfig) -> tuple[SimulationConfig, str]:
-    """Return the configuration to simulate, and the name of its checkpoint.
-
-    An earlier release's checkpoint keeps the papers' values for the keys that its rule leaves out.
-    """
-    rule = setup.rule
-    if isinstance(rule, PeriodicRule) and rule.left_out:
-        # A copy leaves out no key, so the configuration does not choose again.
-        papers: Any = rule.with_choice({})
-        earlier, name = _choose_name_by_margin(directory, replace(setup, rule=replace(papers)))
-        if (directory / f"simulation-{name}.pt").exists():
-            return earlier, name
-    return _choose_name_by_margin(directory, setup)
+    """Return the configuration to simulate, and the name of its checkpoint."""
+    if any(directory.glob("simulation-*.pt")):
+        for stored in list_stored_rules(setup.rule):
+            hashed = replace(setup, rule=stored.hashed)
+            name = _hash_configuration(hashed, EARLIER_FORMAT) + stored.suffix
+            if (directory / f"simulation-{name}.pt").exists():
+                return replace(setup, rule=stored.rule), name
+    return setup, _hash_configuration(setup, _FORMAT)
 
 
-def _choose_name_by_margin(
-    directory: Path, setup: SimulationConfig
-) -> tuple[SimulationConfig, str]:
-    """A checkpoint of shoal 0.6 or earlier keeps the default margin that ``LeaderGated`` had then."""
-    rule = setup.rule
-    if not isinstance(rule, LeaderGated) or rule.margin not in (None, EARLIER_MARGIN):
-        return setup, _hash_configuration(setup)
-    earlier = replace(setup, rule=replace(rule, margin=EARLIER_MARGIN))
-    name = _hash_configuration(earlier)
-    if (directory / f"simulation-{name}.pt").exists():
-        return earlier, name
-    return setup, f"{name}-{'fixed' if rule.margin else 'measured'}"
-
-
-def _hash_configuration(setup: SimulationConfig) -> str:
+def _hash_configuration(setup: SimulationConfig, stored_format: str) -> str:
     settings = vars(setup) | {"workload": setup.workload.fingerprint}
     model = setup.workload.build(setup.seed)
     optimizer = type(setup.optimizer.spec.build(model.named_parameters()))
     rule = setup.rule
     if isinstance(rule, PeriodicRule):
-        # Earlier releases lack these, which a simulation does not use.
+        # A simulation does not use these.
         rule = copy.copy(rule)
         vars(rule).pop("left_out", None)
         if isinstance(rule, Leader):
             vars(rule).pop("output", None)
     code = [describe_code(part) for part in (rule, setup.schedule, optimizer)]
-    versions = _FORMAT, torch.__version__
+    versions = stored_format, torch.__version__
     text = repr([versions, settings, code, hash_batch(model.state_dict())])
     return hashlib.sha256(re.sub(r" at 0x\w+", "", text).encode()).hexdigest()[:16]
