@@ -123,14 +123,14 @@ def test_the_counts_keep_the_papers_claims_apart_from_shoals():
 
 
 @pytest.mark.parametrize(
-    ("name", "stored_id", "id", "value", "guide"),
+    ("name", "id", "value", "guide"),
     [
-        ("batch-size", "C2", "C2", "8 to 512", "batch-size"),
-        ("dynamic", "L2", "F2", {"ratio": 0.25}, "dynamic-sgd"),
+        ("batch-size", "C2", "8 to 512", "batch-size"),
+        ("dynamic", "F2", {"ratio": 0.25}, "dynamic-sgd"),
     ],
 )
-def test_a_stored_result_reaches_its_guide(name, stored_id, id, value, guide, tmp_path):
-    claim = {"id": stored_id, "claim": "", "criterion": "", "value": value, "verdict": "shown"}
+def test_a_stored_result_reaches_its_guide(name, id, value, guide, tmp_path):
+    claim = {"id": id, "claim": "", "criterion": "", "value": value, "verdict": "shown"}
     (tmp_path / "small-scale").mkdir()
     (tmp_path / "small-scale" / "new.json").write_text(
         json.dumps({"name": name, "claims": [claim]})

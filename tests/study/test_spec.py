@@ -417,3 +417,11 @@ def test_the_digits_example_fits_its_data() -> None:
 def test_written_toml_keeps_every_character() -> None:
     values = {"name": 'é "🐟"\n', "table": {"🐟": [1, 0.5, True]}}
     assert tomllib.loads(format_toml(values)) == values
+
+
+def test_a_stored_study_goes_on_after_its_built_in_workload_has_moved():
+    spec = spec_from_canonical(tomllib.loads(TOML) | {"format": 1, "workload_fingerprint": "same"})
+    stored = dataclasses.replace(spec, workload="shoal.reproduce.batch_size.workloads:classifier")
+    moved = "shoal.papers.reproduce.batch_size.workloads:classifier"
+    assert stored.grows_into(dataclasses.replace(spec, workload=moved))
+    assert not stored.grows_into(spec)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
+from shoal.migrate.modules import upgrade_references
 from shoal.papers.reproduce.cifar10 import forecast
 from shoal.papers.reproduce.cifar10.forecast import Spread
 from shoal.papers.reproduce.cifar10.plan import list_planned_runs, load_plan
@@ -104,7 +105,8 @@ def test_a_planned_seed_stores_each_of_its_methods_once(name, seed, files, tmp_p
     paths = set(tmp_path.glob(f"{name}/*.json"))
     assert {path.name for path in paths} == {f"{file}-seed-{seed}.json" for file in files}
     for path in paths:
-        assert json.loads(path.read_text())["settings"] == select_recorded(experiment.settings)
+        settings = upgrade_references(json.loads(path.read_text())["settings"])
+        assert settings == select_recorded(experiment.settings)
     with pytest.raises(UsageError, match="has no seed"):
         run_seed(seed + 100)
 

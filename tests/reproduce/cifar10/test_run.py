@@ -12,6 +12,7 @@ import torch
 from scipy.stats import mannwhitneyu, ttest_ind
 
 from shoal.errors import ResumableStop, UsageError
+from shoal.migrate.modules import upgrade_references
 from shoal.papers.recipes.models import cnn7
 from shoal.papers.recipes.smoke_data import write_smoke_data
 from shoal.papers.reproduce.cifar10 import criteria, precision, training
@@ -238,7 +239,8 @@ def test_every_stored_run_comes_from_the_command():
     assert paths
     for path in paths:
         stored = json.loads(path.read_text())
-        assert stored["settings"] == select_recorded(TABLES[path.parent.name]), path
+        settings = upgrade_references(stored["settings"])
+        assert settings == select_recorded(TABLES[path.parent.name]), path
         environment = stored["values"]["environment"]
         expected = set(describe_environment())
         if environment["shoal"] in ("0.3.0", "0.4.0"):
