@@ -79,7 +79,7 @@ def main() -> None:
     comparison = Comparison(fleet.rank, samples, arguments.out / "straggler-store")
     sizes = {"local_batch": MICRO_BATCHES * LOCAL_BATCH, "micro_batch": LOCAL_BATCH}
     steps = (WARM_UP_BLOCKS + arguments.pairs) * BLOCK_STEPS
-    for x, y in fleet.steps(samples, max_steps=steps, **sizes):
+    for x, y in fleet.steps(samples, max_steps=steps, balance=True, **sizes):
         fleet.backward(comparison.forward(model, x, y))
         if fleet.step() and fleet.step_count % BLOCK_STEPS == 0:
             comparison.end_block(fleet.step_count // BLOCK_STEPS)

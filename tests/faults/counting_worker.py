@@ -259,7 +259,9 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
                     train(batch)
                 continue
             numbers = torch.arange(SAMPLES)
-            for batch in fleet.batches(numbers, local_batch=LOCAL_BATCH, micro_batch=1):
+            for batch in fleet.batches(
+                numbers, local_batch=LOCAL_BATCH, micro_batch=1, balance=True
+            ):
                 if len(fleet._session.steps.plan.micro_batches) > LOCAL_BATCH:
                     (directory / "uneven").touch()
                 train(batch)

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 from shoal._support.dtensors import local_part
 from shoal._support.trees import Children, attributes_of, checksum, list_children, walk
 from shoal.check.trace import FRAMEWORK, RANK, RUNNING_STATISTICS, Row
+from shoal.check.variables.deep_search import DeepSearch
 from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.optim.combined import split
 from shoal.fleet.optim.schedulers import unwrap_scheduler
@@ -36,7 +37,6 @@ from shoal.fleet.state.scheduler_state import SchedulerState
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind
-from shoal.fleet.variables.watch import ScriptVariables
 
 _MAX_DEPTH = 8
 _MAX_ENTRIES = 4096
@@ -192,9 +192,9 @@ def sketch_rank_state(session: WorkerSession) -> dict[str, Any]:
     return sketches
 
 
-def sketch_variables(variables: ScriptVariables | None, also: Mapping[str, str]) -> dict[str, Row]:
+def sketch_variables(variables: object, also: Mapping[str, str]) -> dict[str, Row]:
     """Sketch what training has changed among the objects that the script can reach, by name."""
-    if variables is None:
+    if not isinstance(variables, DeepSearch):
         return {}
     return {
         name: {

@@ -23,6 +23,8 @@ from shoal.check import digests
 from shoal.check.across_sizes import HELD_POLICIES
 from shoal.check.resize_worker import ResizeWorker
 from shoal.check.trace import Row, TraceWriter, read_trace
+from shoal.check.variables.deep_search import DeepSearch
+from shoal.fleet import fleet as fleet_module
 from shoal.fleet.batch_loop import BatchLoop
 from shoal.fleet.batches.source import BatchSource
 from shoal.fleet.checks.hold_option import can_split_batch, has_own_data, name_hold_option
@@ -40,9 +42,9 @@ _WAIT_SECONDS = 600.0
 # A joiner connects while the others train, so the survivor pauses before these steps.
 _JOIN_PAUSES_SECONDS = (0.25, 0.25, 0.25, 0.25, 1.0, 2.0, 4.0, 8.0)
 _TRACING = Patch(
-    "shoal's step API, and on a GPU torch's choice of algorithms",
+    "shoal's step API and its watch over the script's variables, and on a GPU torch's choice of algorithms",
     active="In the workers of `shoal check`",
-    purpose="Records each step, and makes it repeatable.",
+    purpose="Records each step, makes it repeatable, and searches all of the script's objects.",
 )
 
 
@@ -100,6 +102,7 @@ class FleetTracer:
                     self._generators_at_batch = _digest_generators(step._session.device)
                 yield batch
 
+        _TRACING.set(fleet_module, "ScriptVariables", DeepSearch)
         _TRACING.set(Fleet, "begin_step", traced_step)
         _TRACING.set(WorkerSession, "waiting_for_quorum", traced_wait)
         _TRACING.set(TrainingStep, "micro_batches", property(traced_batches))

@@ -125,6 +125,8 @@ def record_caveats(trace: TraceWriter) -> None:
 
     caveats.setLevel(logging.INFO)
     caveats.addFilter(write)
+    # A real run does not search so deep, so it does not print these warnings either.
+    logging.getLogger("shoal.check.variables.deep_search").addFilter(write)
 
 
 def _trace_fleets(trace: TraceWriter, _: object) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from types import CodeType
 from typing import Any
 
 from shoal.errors import UsageError
@@ -47,8 +46,8 @@ class BatchLoop:
         begin_step: Callable[[BatchSource], TrainingStep | None],
         source: BatchSource,
         data: object,
-        call: tuple[CodeType, int],
         *,
+        balance: bool,
         spans_epochs: bool = False,
     ) -> Generator[Any]:
         """Yield the rest of an epoch. With ``spans_epochs``, the script's loop goes on into the next."""
@@ -73,8 +72,8 @@ class BatchLoop:
                         self._variables.note_batch(
                             progress.step if spans_epochs else self.index.value
                         )
-                    if balancer and balancer.is_trial:
-                        balancer.examine_loop(index, call, self._variables)
+                    if balancer and balancer.is_trial and self._variables is not None:
+                        balancer.examine_loop(index, is_allowed=balance)
                     with self._held_batch.watching(step, index, is_undone=plain.is_active):
                         yield batch
                     self._end_batch(step, index)

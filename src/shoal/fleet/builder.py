@@ -28,7 +28,7 @@ from shoal.fleet.overrides.scheduler_length import GrowthClock, ScheduleLengthCh
 from shoal.fleet.overrides.scheduler_pace import SchedulerPace
 from shoal.fleet.placement import Placement, move_to_device
 from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.recovery.worker_state import StateSettings
+from shoal.fleet.recovery.setup_comparison import StateSettings
 from shoal.fleet.sequence import FinishedWorld, sequence
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.settings import FleetSettings

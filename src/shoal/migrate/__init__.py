@@ -1,9 +1,7 @@
-"""Continue the runs of trainers that shoal 0.8 and earlier releases have stored.
+"""The only package that knows earlier releases. It imports nothing of shoal but ``_support`` and ``errors``.
 
-Their checkpoints are a fleet's. Much of that is stored as a difference from what the script's set-up makes,
-such as a frozen weight or a scheduler's functions. So a training begins as at its first start, and then gets
-the stored state. It counts as the training's own changes, and so reaches the next checkpoint.
+It has ordered tables of functions from stored data to stored data, which the few readers of stored files
+call. All other code reads only today's formats. A worker's state is in :mod:`.states`.
 
-Invariant: nothing here changes a stored checkpoint. Until the training has one of its own, every start
-migrates again.
+Nothing here changes a stored file. The launcher imports some of these modules, so this one imports none.
 """

@@ -11,6 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, get_worker_info
 
 import shoal
+from shoal.check.variables.deep_search import DeepSearch
 from tests.printed import list_warnings
 from tests.support.threads import ThreadScript, run_workers
 
@@ -188,7 +189,8 @@ def test_a_rank_that_returns_in_a_later_epoch_begins_that_epochs_pass():
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.fast_cases(1)
-def test_an_unregistered_loader_is_named_once(form, tmp_path, caplog):
+def test_the_checks_search_names_an_unregistered_loader_once(form, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("shoal.fleet.fleet.ScriptVariables", DeepSearch)
     train(form, "sequential", registers=False, run_dir=tmp_path)
     assert caplog.text.count("fleet.register") == 1
     assert 'fleet.register("second", second)' in caplog.text

@@ -53,49 +53,6 @@ class Worker:
         return self.fleet.step()
 
 
-CALLS = 0
-
-
-def count_globally():
-    global CALLS
-    CALLS += 1
-
-
-def make_decay(weight=1.0):
-    def decay():
-        nonlocal weight
-        weight *= 0.9
-
-    return decay
-
-
-class Annealer:
-    def __init__(self):
-        self.temperature = 1.0
-
-    def cool(self):
-        self.temperature /= 2
-
-
-def make_counter():
-    state = {"calls": 0}
-    return lambda: state.update(calls=state["calls"] + 1)
-
-
-def make_tensor_counter():
-    calls = torch.zeros(())
-    return lambda: calls.add_(1)
-
-
-HIDDEN_STATE = {
-    "tensor": make_tensor_counter,
-    "global in a function": lambda: count_globally,
-    "closure": make_decay,
-    "object": lambda: Annealer().cool,
-    "dict": make_counter,
-}
-
-
 def shorten_windows(monkeypatch):
     """Two workers finish a window after 4 steps, and make the trial in the fifth."""
     clock = SimpleNamespace(monotonic=lambda: Worker.now, time=time.time)
@@ -111,7 +68,7 @@ def short_windows(monkeypatch):
 
 
 def direct(worker, data=None, **options):
-    options = {"local_batch": 8, "micro_batch": 4, "max_steps": 7} | options
+    options = {"local_batch": 8, "micro_batch": 4, "max_steps": 7, "balance": True} | options
     for batch in worker.fleet.steps(classes(200) if data is None else data, **options):
         worker.train(batch)
 
@@ -165,11 +122,9 @@ class TestRuns:
     @pytest.mark.release_check
     def test_the_faster_worker_takes_more_and_the_result_is_the_same(self, deterministic, caplog):
         def loop(worker):
-            total = 0.0
-            worker.fleet.ignore_state("total")
+            options = {"local_batch": 8, "micro_batch": 4, "balance": True}
             for _ in worker.fleet.epochs(2):
-                for batch in worker.fleet.batches(classes(104), local_batch=8, micro_batch=4):
-                    total += len(batch[0])
+                for batch in worker.fleet.batches(classes(104), **options):
                     worker.train(batch)
 
         uneven, even = (run(loop, s, deterministic=deterministic) for s in [(1, 3), (1, 1)])
@@ -194,9 +149,7 @@ class TestRuns:
     def test_a_second_loop_is_examined_again(self):
         def loop(worker):
             direct(worker)
-            batches = worker.fleet.steps(classes(200), max_steps=9, local_batch=8, micro_batch=4)
-            for batch in batches:
-                worker.train(batch)
+            direct(worker, max_steps=9, balance=False)
 
         assert list_shares(run(loop))[6:] == [(3, 1), (2, 2), (2, 2)]
 
@@ -227,19 +180,10 @@ class TestRuns:
     @pytest.mark.parametrize(
         ("kind", "reason"),
         [
-            ("enumerate", "may count its batches"),
-            ("generator", "may count its batches"),
-            ("counter", "changes `number`. If training does not depend on that, add fleet.ignore"),
-            ("dotted counter", "changes `state.number`"),
-            ("iterator", "changes `unlabeled`"),
+            ("not asked", "pass balance=True"),
             ("scheduler", "each micro-batch changes"),
             ("buffer", "each micro-batch changes"),
             ("attribute", "each micro-batch changes"),
-            ("global in a function", "each micro-batch changes `CALLS`"),
-            ("closure", "each micro-batch changes `advance.weight`"),
-            ("object", "each micro-batch changes `advance.__self__.temperature`"),
-            ("dict", "each micro-batch changes `advance.state`"),
-            ("tensor", "each micro-batch changes `advance.calls`"),
             ("sampler", "its own data"),
             ("shard", "its own data"),
             ("sync", "may communicate"),
@@ -250,42 +194,10 @@ class TestRuns:
     def test_shares_stay_equal_where_the_script_would_notice(self, kind, reason, caplog):
         options = {"local_batch": 8, "micro_batch": 4}
 
-        def wrap(fleet):
-            for batch in fleet.steps(classes(200), max_steps=7, **options):  # noqa: UP028
-                yield batch
-
         def loop(worker):
             fleet, model = worker.fleet, worker.model
-            if kind == "enumerate" or (kind == "one worker" and worker.seconds(0) == 3):
-                for _, batch in enumerate(fleet.steps(classes(200), max_steps=7, **options)):
-                    worker.train(batch)
-            elif kind == "generator":
-                for batch in wrap(fleet):
-                    worker.train(batch)
-            elif kind == "counter":
-                number = 0
-                for batch in fleet.steps(classes(200), max_steps=7, **options):
-                    worker.train(batch)
-                    number += 1  # noqa: SIM113
-                    if number == 100:
-                        fleet.stop()
-            elif kind == "dotted counter":
-                state = SimpleNamespace(number=0)
-                for batch in fleet.steps(classes(200), max_steps=7, **options):
-                    worker.train(batch)
-                    state.number += 1
-                    if state.number == 100:
-                        fleet.stop()
-            elif kind == "iterator":
-                unlabeled = iter(range(100))
-                for batch in fleet.steps(classes(200), max_steps=7, **options):
-                    next(unlabeled)
-                    worker.train(batch)
-            elif kind in HIDDEN_STATE:
-                advance = HIDDEN_STATE[kind]()
-                for batch in fleet.steps(classes(200), max_steps=7, **options):
-                    advance()
-                    worker.train(batch)
+            if kind == "not asked" or (kind == "one worker" and worker.seconds(0) == 3):
+                direct(worker, balance=False)
             elif kind == "step API":
                 source = fleet.source(classes(112), **options)
                 for _ in fleet.epochs(1):

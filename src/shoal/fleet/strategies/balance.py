@@ -1,6 +1,7 @@
 """Give faster workers more of a step's micro-batches.
 
-The micro-batches stay the same, so the result changes only by the order of summation.
+The micro-batches stay the same, so the result changes only by the order of summation. Workers then run the
+loop's body unequally often. Only the script knows whether that matters to it, so it must pass ``balance=True``.
 
 Invariant: the shares follow from sums that committed steps carried, so all members plan alike. A
 failure starts a new membership, which starts from equal shares. Nothing is stored or sent to a joiner.
@@ -9,28 +10,22 @@ failure starts a new membership, which starts from equal shares. Nothing is stor
    each rank makes a *row*.
 2. After a *window* of rows, other shares are chosen if they would have been faster in nearly every row.
 3. A *trial* step with equal shares precedes their use, and starts each later epoch. In it, every
-   worker must find that its script would not notice unequal shares.
+   worker must find that the state which workers keep equal does not depend on the shares.
 """
 
 from __future__ import annotations
 
-import dis
 import heapq
-import inspect
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from statistics import median
-from types import CodeType
 
 import torch
 
 from shoal.data.shares import shares
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.variables.search import Baseline
-from shoal.fleet.variables.watch import ScriptVariables
 
 _log = logging.getLogger(__name__)
 ROW_STEPS = 5
@@ -110,7 +105,6 @@ class SpeedBalancer:
         self._session = session
         self._summarize_state = summarize_state
         self._state: object = None
-        self._baseline: Baseline | None = None
         self._objection = ""
         self._has_reported = False
         self._events: list[torch.cuda.Event] = []
@@ -145,30 +139,17 @@ class SpeedBalancer:
             self._session.executor.header.seconds_per_micro_batch = median(self._times.own_seconds)
             self._times.own_seconds = []
 
-    def examine_loop(
-        self, index: int, call: tuple[CodeType, int], variables: ScriptVariables | None
-    ) -> None:
+    def examine_loop(self, index: int, *, is_allowed: bool) -> None:
         """In a trial, call this before yielding micro-batch ``index``.
 
         Args:
-            call: the code that asked for the batches, and the offset of that call.
+            is_allowed: whether the loop has ``balance=True``.
         """
-        if variables is None:
-            return
         if index == 0:
-            self._objection = _find_objection(self._session, *call)
+            self._objection = _find_objection(self._session, is_allowed=is_allowed)
             self._state = None if self._objection else self._summarize_state()
-            self._baseline = None if self._objection else variables.take_baseline()
-        elif index == 1 and self._baseline is not None:
-            if self._state != self._summarize_state():
-                self._objection = "each micro-batch changes a buffer, a rate or a registered object"
-            elif changes := variables.list_changes(self._baseline):
-                name = changes[0].subject
-                self._objection = (
-                    f"each micro-batch changes `{name}`. If training does not depend on that, add "
-                    f"fleet.ignore_state({name!r})"
-                )
-            self._baseline = None
+        elif index == 1 and not self._objection and self._state != self._summarize_state():
+            self._objection = "each micro-batch changes a buffer, a rate or a registered object"
         self._session.executor.header.balance_consents = float(not self._objection)
 
     def end_step(self, plan: StepPlan) -> None:
@@ -231,7 +212,6 @@ class SpeedBalancer:
 
     def _end_trial(self, plan: StepPlan, *, is_accepted: bool) -> None:
         self._is_trial_due = False
-        self._baseline = None
         if not is_accepted:
             self._shares = ()
         if self._report is None or self._has_reported or 0 not in plan.membership.ranks:
@@ -244,7 +224,7 @@ class SpeedBalancer:
             _log.warning("%s %s", finding, advice)
 
 
-def _find_objection(session: WorkerSession, code: CodeType, offset: int) -> str:
+def _find_objection(session: WorkerSession, *, is_allowed: bool) -> str:
     """Say why the script would notice unequal shares, or return an empty string."""
     executor = session.executor
     assert session.epochs.source is not None
@@ -255,10 +235,9 @@ def _find_objection(session: WorkerSession, code: CodeType, offset: int) -> str:
         return "forward passes may communicate"
     if settings.worker_data != "same" or not settings.replayable or settings.is_split_by_rank:
         return "each rank has its own data"
-    # Only a `for` statement that takes the result at once cannot count the batches or ask for their number.
-    # A wrapper's count is in no variable. Reading the call can only keep the shares equal.
-    following = (each.opname for each in dis.get_instructions(code) if each.offset > offset)
-    names = list(islice((name for name in following if name != "EXTENDED_ARG"), 2))
-    if names != ["GET_ITER", "FOR_ITER"] or code.co_flags & inspect.CO_GENERATOR:
-        return "the script may count its batches. Write `for ... in fleet.batches(...)` directly"
+    if not is_allowed:
+        return (
+            "the loop has not asked for that. If it does not depend on a count of its batches, pass "
+            "balance=True, and a micro_batch below the local batch"
+        )
     return ""

@@ -1,1 +1,1 @@
-"""Search the script's variables for what training changes, and report it."""
+"""Watch the modules, optimizers and tensors that the script has not registered."""

@@ -1,4 +1,4 @@
-"""Read and write one of the script's objects without running its code.
+"""Read one of the script's objects without running its code.
 
 An object has *fields*, which are assigned one by one: attributes, slots, a closure's cells, and the items of
 a dict. It may have *content*, which changes as a whole: a tensor's elements, a list's items, or the position
@@ -15,6 +15,7 @@ import functools
 import gc
 import itertools
 import operator
+import re
 import zlib
 from collections import OrderedDict, deque
 from collections.abc import Container, Iterable
@@ -51,6 +52,7 @@ SCALARS = frozenset(
     - {np.timedelta64}
     | {np.float16, np.float32, np.float64}
 )
+INDEX = re.compile(r"\[\d+\]")
 MAX_DICT_FIELDS = 1024
 _MAX_LINKED_ITEMS = 256
 _MAX_LINKED_TENSORS = 4096
@@ -239,6 +241,21 @@ _SCALAR_IDS = frozenset(map(id, SCALARS))
 
 
 # Fields
+
+
+def name_field(holder: str, field: Field) -> str:
+    """Return a field's path as the script would write it, given that of its holder."""
+    table, name = field
+    if table in ("variable", "link"):
+        return f"{holder}{name}"
+    is_index = table == "item" or (table == "_modules" and name.isdigit())
+    index = name if table == "_modules" else repr(name)
+    return f"{holder}[{index}]" if is_index else f"{holder}.{name}"
+
+
+def is_named(path: str, names: Iterable[str]) -> bool:
+    """Whether a path is one of ``names``, or leads through one."""
+    return any(path == name or path.startswith((f"{name}.", f"{name}[")) for name in names)
 
 
 def read_attributes(value: object) -> dict[str, Any]:

@@ -1,32 +1,24 @@
-"""Watch the script's variables during a run, and report those that training changes.
+"""Warn during a run about the modules, optimizers and tensors that training changes, and nothing carries.
 
-The variables are compared at steps 1, 2, 4, ..., after epochs and at the end, so the cost falls as the run
-goes on. Every worker compares its own, since only one rank may change a variable.
+They are compared at steps 1, 2, 4, ..., after epochs and at the end, so the cost falls as the run goes on.
+Every worker compares its own, since only one rank may change a tensor. ``shoal check`` searches all of the
+script's objects instead, with :mod:`shoal.check.variables.deep_search`.
 """
 
 from __future__ import annotations
 
 import copy
 import logging
-from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
-from typing import Any, Literal
+import threading
+from collections.abc import Iterable
+from typing import Literal
 
-from torch import nn
-
-from shoal._support.warning_log import caveats
 from shoal.data.loaders import LoaderSettings, list_random_state
 from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.state.functions import FunctionState
-from shoal.fleet.variables import report
-from shoal.fleet.variables.coverage import SavedLeaves
-from shoal.fleet.variables.library_attributes import is_library_setting
-from shoal.fleet.variables.objects import MISSING, Kind
-from shoal.fleet.variables.search import MAX_RECORDS, Baseline, Change, Record
-from shoal.fleet.variables.second_loaders import SecondLoaders
-from shoal.fleet.variables.tracker import ChangeTracker
+from shoal.fleet.variables.new_objects import EarlierObjects
+from shoal.fleet.variables.objects import INDEX, is_named
+from shoal.fleet.variables.tensors import TensorWatch, Unregistered
 
 _log = logging.getLogger(__name__)
 
@@ -35,34 +27,6 @@ _EVERY_STEPS = 1024
 # The first epochs are always followed by a comparison. Later ones are if this many steps have passed.
 _FIRST_EPOCHS = 4
 _MIN_STEPS_BETWEEN = 256
-# A location counts as saved once the save hooks have stored its value this often. Once may be chance.
-_HOOK_MATCHES = 2
-# `shoal check` trains about this much, so a change that begins later cannot be left to it.
-_CHECKED_STEPS = 16
-_CHECKED_EPOCHS = 3
-
-
-def _has_extra_state(module: nn.Module) -> bool:
-    """Whether torch both saves and loads a module's extra state."""
-    names = "get_extra_state", "set_extra_state"
-    return all(getattr(type(module), name) is not getattr(nn.Module, name) for name in names)
-
-
-@dataclass(frozen=True)
-class Variable:
-    """The present value of a location.
-
-    Attributes:
-        value: ``MISSING`` if the holder has no such attribute or item.
-        holder: the name of the object that has it as an attribute or item, or else "".
-        is_in_epoch: whether the script sets it again for each epoch.
-        wraps_state: whether its tensors are the run's own, as in a checkpoint that is about to be saved.
-    """
-
-    value: Any
-    holder: str
-    is_in_epoch: bool
-    wraps_state: bool = False
 
 
 class ScriptVariables:
@@ -73,40 +37,37 @@ class ScriptVariables:
         self._unregistered = unregistered
         self._stack = copy.copy(session.executor.rates.script)
         self._stack.skips_installed = True
-        self._tracker = ChangeTracker(session, self._stack)
-        self._saved = SavedLeaves({})
+        self._tensors = TensorWatch(session, self._stack)
+        self._earlier: EarlierObjects | None = None
+        self._ignored: set[str] = set()
         self._reported: set[str] = set()
-        self._noted: set[str] = set()
+        self._has_begun = False
         self._batch_index = -1
-        self._index_matches: dict[str, set[int]] = {}
-        self._running_totals: set[str] = set()
-        self._hook_matches: Counter[str] = Counter()
-        self._loaders = SecondLoaders(self._stack, self._tracker.ignored)
         self._steps = 0
-        self._has_missed_steps = False
         self._epochs = 0
         self._compared_step = 0
 
     def ignore(self, names: Iterable[str]) -> None:
-        self._tracker.ignored.update(names)
+        self._ignored.update(names)
+
+    def note_earlier_objects(self) -> None:
+        """Call this before a body runs for which :meth:`is_new_in_loop` is needed."""
+        if self._earlier is None:
+            self._earlier = EarlierObjects(self._stack, self._session.executor.model)
 
     def is_new_in_loop(self, loader: object, data: LoaderSettings) -> bool:
         """Whether the script has created a loader, with its samplers and generators, inside its loop."""
-        return self._tracker.are_new_in_loop([loader, *list_random_state(data)])
+        values = [loader, *list_random_state(data)]
+        return self._earlier is not None and self._earlier.are_new(values)
 
     # The course of training
 
     def begin_loop(self) -> None:
-        is_first = not self._tracker.baselines
-        baseline = self._tracker.begin_loop()
-        if not baseline.is_complete and self._unregistered != "ignore":
-            _log.warning(
-                "The script's variables lead to more than %d objects. shoal does not notice when "
-                "training changes the most deeply nested ones.",
-                MAX_RECORDS,
-            )
-        if is_first and self._unregistered != "ignore":
-            self._saved = SavedLeaves(self._save_undeclared())
+        self._has_begun = True
+        for stack in (self._stack, self._session.executor.rates.script):
+            stack.thread = threading.get_ident()
+        self._find_schedulers()
+        self._record_loop()
 
     def begin_epoch(self) -> None:
         epoch = self._epochs
@@ -117,26 +78,23 @@ class ScriptVariables:
 
     def before_step(self, data: LoaderSettings, *, begins_batches: bool) -> None:
         """Call this when the script asks for a step."""
-        if not self._tracker.baselines:
+        if not self._has_begun:
             self.begin_loop()
-        self._loaders.check_step()
+        is_due = self._steps & (self._steps - 1) == 0 or self._steps % _EVERY_STEPS == 0
         if begins_batches:
-            self._begin_batches(data)
-        elif self._steps & (self._steps - 1) == 0 or self._steps % _EVERY_STEPS == 0:
+            self._find_schedulers()
+        elif is_due:
             self._compare(is_mid_epoch=True)
 
-    def _begin_batches(self, data: LoaderSettings) -> None:
-        if self._tracker.epoch is None and self._unregistered != "ignore":
-            self._loaders.search_zips(data.dataset, is_thorough=self._session.progress.offset > 0)
-        self._tracker.begin_batches(data)
+    def _find_schedulers(self) -> None:
+        """A scheduler's state leaves out what it had when it was found, so that must precede its steps."""
+        self._session.executor.rates.list_objects()
 
     def after_step_begins(self, *, has_step: bool) -> None:
         """Call this when the script has got its step, or the end of the batches."""
-        if not self._steps:
-            self._has_missed_steps = self._session.progress.step > 0
         self._steps += has_step
-        if not has_step and self._epochs <= 1:
-            self._compare()  # The function that loops over the batches is about to return.
+        if has_step:
+            self._earlier = None  # It keeps the objects of the set-up alive.
 
     def note_batch(self, index: int) -> None:
         """Call this with the number that ``enumerate`` gives the batch."""
@@ -144,190 +102,44 @@ class ScriptVariables:
 
     def end_loop(self) -> None:
         self._compare()
-        self._tracker.end_loop()
+        self._tensors.end_loop()
 
-    # Reporting
+    # The search
+
+    def _record_loop(self) -> None:
+        if self._unregistered != "ignore":
+            self._tensors.begin_loop()
 
     def _compare(self, *, is_mid_epoch: bool = False) -> None:
         self._compared_step = self._steps
-        if self._unregistered == "ignore":
-            return
-        findings = self._loaders.complete(self._list_findings(is_mid_epoch))
-        new: dict[str, report.Finding] = {}
-        for finding in sorted(findings, key=lambda finding: finding.likelihood):
-            if finding.name not in self._reported:
-                new.setdefault(finding.name, finding)
-        if new and self._unregistered == "error":
-            raise UsageError("\n".join(report.write_warnings(list(new.values()))))
-        likely = [
-            each for each in new.values() if each.likelihood is not report.Likelihood.UNLIKELY
-        ]
-        self._reported.update(each.name for each in likely)
-        for message in report.write_warnings(likely):
+        if self._unregistered != "ignore":
+            self._report(is_mid_epoch=is_mid_epoch)
+
+    def _report(self, *, is_mid_epoch: bool) -> None:
+        settled = self._ignored | self._reported
+        found = self._tensors.list_changed(lambda name: is_named(name, settled))
+        # Names that differ only by an index, as in a model's layers, share one message.
+        groups: dict[str, list[Unregistered]] = {}
+        for each in found:
+            groups.setdefault(INDEX.sub("[]", each.name), []).append(each)
+        messages = list(map(_write_warning, groups.values()))
+        if messages and self._unregistered == "error":
+            raise UsageError("\n".join(messages))
+        self._reported.update(each.name for each in found)
+        for message in messages:
             _log.warning("%s", message)
-        unlikely = sorted(new.keys() - self._reported - self._noted)
-        self._noted.update(unlikely)
-        for message in report.write_caveats(unlikely):
-            caveats.info("%s", message)
 
-    def _list_findings(self, is_mid_epoch: bool) -> list[report.Finding]:
-        tracker = self._tracker
-        found = [each for each in tracker.compare() if not is_library_setting(each[1], self._stack)]
-        changes = [change for _, change in found]
-        # If such a total affects training, the few steps of `shoal check` show that. A best score may also
-        # begin at zero, but changes later.
-        if is_mid_epoch and self._steps == 1:
-            self._running_totals = {each.key for each in changes if report.is_running_total(each)}
-        unsettled = {
-            id(change) for baseline, change in found if not self._is_settled(baseline, change)
-        }
-        if unsettled:
-            changes = self._saved.remove_saved(changes, self._save_undeclared())
-            changes = self._remove_saved_by_hooks(changes, unsettled)
-        unsaved = set(map(id, changes))
-        partly_saved = {change.whole for _, change in found if id(change) not in unsaved}
-        is_late = self._epochs > _CHECKED_EPOCHS or (is_mid_epoch and self._steps > _CHECKED_STEPS)
-        findings: list[report.Finding] = []
-        for baseline, change in found:
-            if id(change) not in unsaved or id(change) not in unsettled:
-                continue
-            finding = report.describe(
-                change,
-                is_derived=self._is_derived(baseline, change),
-                is_in_epoch=baseline is tracker.epoch_baseline,
-                is_partly_saved=change.whole in partly_saved
-                or tracker.is_in_registered(change.record),
-                is_per_rank=tracker.is_in_rank_part(change.record),
-            )
-            if tracker.wraps_state(change):
-                finding = replace(finding, line="", advice=report.WRAPS_STATE)
-            is_harmless = tracker.is_timer(change) or tracker.is_epoch_number(change)
-            is_unchecked = is_late and finding.name not in self._noted
-            if not is_harmless and (is_unchecked or self._has_lost_total(baseline, change)):
-                finding = replace(
-                    finding, likelihood=min(finding.likelihood, report.Likelihood.OTHER)
-                )
-            findings.append(finding)
-        return findings
 
-    def _has_lost_total(self, baseline: Baseline, change: Change) -> bool:
-        """Whether a sum or a list over the whole run has started again in this joined or resumed worker."""
-        if not self._has_missed_steps or baseline is self._tracker.epoch_baseline:
-            return False
-        is_list = change.field is None and change.record.kind is Kind.COLLECTION
-        return is_list or change.key in self._running_totals
-
-    def _is_settled(self, baseline: Baseline, change: Change) -> bool:
-        """Whether a change has had its warning, or still looks as harmless as when it was first found."""
-        if change.subject in self._reported:
-            return True
-        if change.subject not in self._noted:
-            return False
-        is_in_epoch = baseline is self._tracker.epoch_baseline
-        likelihood = report.rank(
-            change, is_derived=self._is_derived(baseline, change), is_in_epoch=is_in_epoch
-        )
-        return likelihood is report.Likelihood.UNLIKELY
-
-    def _remove_saved_by_hooks(self, changes: list[Change], unsettled: set[int]) -> list[Change]:
-        """Return the changes that a framework's save hooks do not store.
-
-        The hooks may be slow, so they run only for a location that is not settled yet.
-        """
-        changes = [each for each in changes if self._hook_matches[each.key] < _HOOK_MATCHES]
-        if unsettled.isdisjoint(map(id, changes)):
-            return changes
-        parts = self._session.worker_state.parts
-        results = {part.name: part.read_hook_results() for part in parts if part.read_hook_results}
-        unsaved = SavedLeaves({}).remove_saved(changes, results)
-        self._hook_matches.update({each.key for each in changes} - {each.key for each in unsaved})
-        return unsaved
-
-    def _is_derived(self, baseline: Baseline, change: Change) -> bool:
-        is_alias = change.field is not None and baseline.find(change.value) is not None
-        if change.key in self._running_totals or self._is_loop_index(change):
-            return True
-        return is_alias or self._tracker.is_timer(change) or self._tracker.is_epoch_number(change)
-
-    def _is_loop_index(self, change: Change) -> bool:
-        """Set-up may have used the index's name. A count of the batches is ahead, unless it began at -1."""
-        if change.record.scope is None or type(change.value) is not int or change.first == -1:
-            return False
-        # After a resize, ``enumerate`` and the batch's index can differ, so two matches settle it.
-        matches = self._index_matches.setdefault(change.key, set())
-        if len(matches) < 2 and change.value == self._batch_index:
-            matches.add(change.value)
-            return True
-        return len(matches) == 2
-
-    def _save_undeclared(self) -> dict[str, Any]:
-        """Return the states that do not say which of the script's objects they cover."""
-        states = {
-            part.name: part.source.save()
-            for part in self._session.worker_state.parts
-            if isinstance(part.source, FunctionState)
-        }
-        for name, module in self._session.executor.model.named_modules():
-            if _has_extra_state(module):
-                states[f"model.{name}"] = module.get_extra_state()
-        return states
-
-    # For other checks
-
-    def list_state(self, also: Mapping[str, str]) -> dict[str, Variable]:
-        """Return what training has changed and no other part holds, by name, without a copy.
-
-        A name is a location, such as ``ema.module.weight``, ``self.best`` or ``helper.global_step``. Timers,
-        libraries' settings and the names of ``ignore_state`` are left out.
-
-        Args:
-            also: the holders of names to return even if they are unchanged or missing here.
-        """
-        tracker = self._tracker
-        state: dict[str, Variable] = {}
-        if also:
-            for baseline in tracker.baselines:
-                for record in baseline.records:
-                    if record.is_compared and record.get() is not MISSING:
-                        state |= self._read_wanted(baseline, record, also)
-        for baseline, change in tracker.compare():
-            if tracker.is_timer(change) or is_library_setting(change, self._stack):
-                state.pop(change.name, None)
-                continue
-            has_holder = change.field is not None and change.record.scope is None
-            holder = change.record.name if has_holder else ""
-            state[change.name] = Variable(
-                change.value,
-                holder,
-                baseline is tracker.epoch_baseline,
-                tracker.wraps_state(change),
-            )
-        return state
-
-    def _read_wanted(
-        self, baseline: Baseline, record: Record, wanted: Mapping[str, str]
-    ) -> dict[str, Variable]:
-        values: dict[str, Any] = {}
-        if record.scope is None:
-            if record.name in wanted:
-                values[record.name] = record.get()
-            values |= {name: MISSING for name, holder in wanted.items() if holder == record.name}
-        for field, value in baseline.read(record).items():
-            is_recorded = record.scope is None or field in record.fields
-            if is_recorded and (name := record.name_field(field)) in wanted:
-                values[name] = value
-        is_in_epoch = baseline is self._tracker.epoch_baseline
-        return {name: Variable(value, wanted[name], is_in_epoch) for name, value in values.items()}
-
-    def is_covered(self, value: Any) -> bool:
-        """Whether the run's state holds an object. Call this right after :meth:`list_state`."""
-        return self._tracker.is_covered(value)
-
-    def take_baseline(self) -> Baseline:
-        """Record the present values, for :meth:`list_changes`."""
-        return self._tracker.take_baseline()
-
-    def list_changes(self, baseline: Baseline) -> list[Change]:
-        """Return what has changed since :meth:`take_baseline`, other than timers."""
-        changes = (change for _, change in self._tracker.compare([baseline]))
-        return [change for change in changes if not self._tracker.is_timer(change)]
+def _write_warning(group: list[Unregistered]) -> str:
+    first, *others = group
+    advice = "Carry it with fleet.register(name, save=..., load=...)."
+    if first.can_register:
+        line = f'fleet.register("{first.name.removeprefix("self.")}", {first.name})'
+        repeat = ", and the same for the others" if others else ""
+        advice = f"Before the loop, add `{line}`{repeat}."
+    subject = f"{first.name} (and {len(others)} like it)" if others else first.name
+    ignored = INDEX.split(first.name)[0] if others else first.name
+    return (
+        f"Training changes {subject}, which a joining or resumed worker would not get. {advice} "
+        f"If it is not state, add `fleet.ignore_state({ignored!r})`."
+    )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import math
 import shutil
 import sys
@@ -60,9 +59,6 @@ from shoal.ports.accelerate.sharding.whole_state import (
 )
 from shoal.ports.accelerate.steps import TrainingSteps
 from shoal.ports.accelerate.workers import Workers
-
-_log = logging.getLogger(__name__)
-
 
 private_names.ACCELERATE.check()
 # A script may use its ranks and accelerate.utils before it creates its Accelerator.

@@ -9,59 +9,55 @@ binds them again.
 from __future__ import annotations
 
 import enum
-import functools
-import gc
-import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Set
 from pathlib import PurePath
-from types import ModuleType
 from typing import Any
 
 from torch import Tensor
 from torch.utils.data import DataLoader
 
 from shoal._support.dtensors import is_sharded
+from shoal.check.variables.coverage import Coverage, is_loader_iterator
+from shoal.check.variables.search import Baseline, Change, Record, Root
 from shoal.data.loaders import LoaderSettings
 from shoal.fleet.script.stack import Scope, ScriptStack
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.variables.coverage import Coverage, is_loader_iterator
 from shoal.fleet.variables.objects import (
     MISSING,
     Kind,
+    is_named,
     is_scalar,
     layout_of,
     list_bases,
-    name_class,
     select_items,
 )
-from shoal.fleet.variables.search import Baseline, Change, Record, Root
 
 EPOCH_PREFIX = "epoch "
 LOOP_PREFIX = "loop "
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
 _SETUP_SECONDS = 3600.0
 _NESTED_CONTAINERS = 5
-_CACHED_FUNCTION = type(functools.cache(len))
-_HOLDER_DEPTH = 4
 
 
 class ChangeTracker:
     """Holds the baselines, and leaves out the changes that are covered or declared not to be state.
 
+    Args:
+        ignored: the names that the script has passed to ``ignore_state``.
+
     Attributes:
         epoch_baseline: that of the latest batches.
         epoch: their epoch.
-        ignored: the names that the script has passed to ``ignore_state``.
     """
 
-    def __init__(self, session: WorkerSession, stack: ScriptStack) -> None:
+    def __init__(self, session: WorkerSession, stack: ScriptStack, ignored: Set[str]) -> None:
         self._session = session
         self._stack = stack
         self._loop_baselines: list[Baseline] = []
         self.epoch_baseline: Baseline | None = None
         self.epoch: int | None = None
-        self.ignored: set[str] = set()
+        self._ignored = ignored
         self._data: list[Any] = []
         self._coverage = Coverage(session, ())
         # By function or module: the variables that loops have recorded or bound, and those of each epoch.
@@ -75,8 +71,6 @@ class ChangeTracker:
 
     def begin_loop(self) -> Baseline:
         """Record the variables that are bound now, and are new since the last loop."""
-        for stack in (self._stack, self._session.executor.rates.script):
-            stack.thread = threading.get_ident()
         self.epoch_baseline = None
         self.epoch = None
         self._epoch_variables = {}
@@ -121,42 +115,6 @@ class ChangeTracker:
         self.epoch_baseline = self._take(roots)
         return self.epoch_baseline
 
-    def are_new_in_loop(self, values: Sequence[object]) -> bool:
-        """Whether the script had none of these objects when its loop began, and has not cached them since.
-
-        A cache is a location that was unset or None, a cached function, or an object that is not searched.
-        """
-        baselines = self._loop_baselines
-        if not baselines or not all(baseline.is_complete for baseline in baselines):
-            return False
-        if any(baselines[-1].find(value) for value in values):
-            return False
-        cached: list[Any] = []
-        for baseline in baselines:
-            for record in baseline.records:
-                holder = record.get()
-                is_unread = record.kind in (Kind.OPAQUE, Kind.ITERATOR) and record.scope is None
-                if is_unread or type(holder) is _CACHED_FUNCTION:
-                    cached += _list_referents(holder)
-                else:
-                    changes = baseline.compare_record(record, reads_content=False)
-                    cached += [c.value for c in changes if c.first is None or c.first is MISSING]
-        return set(map(id, values)).isdisjoint(map(id, self._stack.reach(cached, _HOLDER_DEPTH)))
-
-    def take_baseline(self) -> Baseline:
-        """Return a separate baseline of the present values of all recorded variables."""
-        roots = [
-            Root(root.value, root.name, root.key, self._list_recorded(root.value))
-            for root in self._name_running("")
-        ]
-        self._coverage = Coverage(self._session, self._data)
-        return Baseline(self._stack, [*roots, *self._list_other_roots(roots)], self.is_covered)
-
-    def _list_recorded(self, scope: Scope) -> set[str]:
-        roots = (root for baseline in self.baselines for root in baseline.roots.values())
-        same = (root for root in roots if root.scope and _identify(root.scope) == _identify(scope))
-        return {name for root in same for _, name in root.fields}
-
     def _take(self, roots: list[Root]) -> Baseline:
         self._coverage = Coverage(self._session, self._data)
         outer = self._loop_baselines[-1] if self._loop_baselines else None
@@ -189,12 +147,12 @@ class ChangeTracker:
 
     # Comparing
 
-    def compare(self, baselines: Iterable[Baseline] | None = None) -> list[tuple[Baseline, Change]]:
+    def compare(self) -> list[tuple[Baseline, Change]]:
         """Return the changes that the rest of the run's state does not hold, with their baselines."""
         self._coverage = Coverage(self._session, self._data)
         return [
             (baseline, change)
-            for baseline in (self.baselines if baselines is None else baselines)
+            for baseline in self.baselines
             for change in self._coverage.remove_saved(baseline.compare(self.is_covered))
             if self.is_relevant(change)
         ]
@@ -225,15 +183,7 @@ class ChangeTracker:
             return False
         if self._is_epoch_target(change) or _is_gathered_parameter(change):
             return False
-        return not self.is_ignored(change)
-
-    def is_ignored(self, change: Change) -> bool:
-        if not self.ignored:
-            return False
-        name = change.name
-        return any(
-            name == each or name.startswith((f"{each}.", f"{each}[")) for each in self.ignored
-        )
+        return not is_named(change.name, self._ignored)
 
     def _is_epoch_target(self, change: Change) -> bool:
         """Whether a variable held an object at first, and the loop over the epochs has reused its name."""
@@ -259,13 +209,6 @@ class ChangeTracker:
             max(1.0, start - _SETUP_SECONDS) <= first <= value and start <= value <= clock()
             for clock, start in zip(_CLOCKS, self._start_times, strict=True)
         )
-
-
-def _list_referents(holder: object) -> list[Any]:
-    """Return what an object holds, unless it is a module or one of shoal's, which has the loader too."""
-    kind = type(holder)
-    is_closed = issubclass(kind, ModuleType) or name_class(kind)[0].startswith("shoal.")
-    return [] if is_closed else gc.get_referents(holder)
 
 
 def _list_tensors(value: Any, depth: int = _NESTED_CONTAINERS) -> Iterator[Any]:

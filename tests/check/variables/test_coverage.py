@@ -6,7 +6,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from shoal.fleet.variables.coverage import _list_leaves
+from shoal.check.variables.coverage import _list_leaves
 
 
 def test_a_small_dtensor_is_read_as_this_workers_part():

@@ -1,6 +1,6 @@
 """Write the messages about state that nothing carries.
 
-The ranking uses only the values that were seen. What is unlikely to be state is left to ``shoal check``.
+The ranking uses only the values that were seen. What is unlikely to be state gets only a note.
 """
 
 from __future__ import annotations
@@ -13,13 +13,12 @@ from types import MethodType
 from typing import Any
 
 from shoal._support.dtensors import is_sharded
+from shoal.check.variables.search import Change, Record
 from shoal.fleet.variables import objects
-from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
-from shoal.fleet.variables.search import Change, Record
+from shoal.fleet.variables.objects import INDEX, MISSING, Kind, is_scalar, layout_of
 
 _SMALL_ELEMENTS = 1024
 _NESTED_CONTAINERS = 3
-_INDEX = re.compile(r"\[\d+\]")
 
 
 class Likelihood(enum.IntEnum):
@@ -257,7 +256,7 @@ def write_warnings(findings: Sequence[Finding]) -> list[str]:
     """Return one line for each name, which is the same whichever worker finds it, and whenever."""
     groups: dict[str, list[Finding]] = {}
     for finding in findings:
-        groups.setdefault(_INDEX.sub("[]", finding.name), []).append(finding)
+        groups.setdefault(INDEX.sub("[]", finding.name), []).append(finding)
     return [_write_warning(group) for group in groups.values()]
 
 
@@ -268,7 +267,7 @@ def _write_warning(group: Sequence[Finding]) -> str:
         statements = " and ".join(f"`{line}`" for line in first.line.splitlines())
         others = ", and the same for the others" if len(group) > 1 else ""
         advice = f"Before the loop, add {statements}{others}."
-    ignored = _INDEX.split(first.name)[0] if len(group) > 1 else first.name
+    ignored = INDEX.split(first.name)[0] if len(group) > 1 else first.name
     edit = f"{advice} If it is not state, add `fleet.ignore_state({ignored!r})`."
     return (
         f"Training changes {join_names([each.name for each in group])}, which a joining or resumed "
@@ -279,7 +278,7 @@ def _write_warning(group: Sequence[Finding]) -> str:
 def write_caveats(names: Sequence[str]) -> list[str]:
     """Return one line for each variable, which names all of its attributes."""
     groups: dict[str, list[str]] = {}
-    for name in dict.fromkeys(_INDEX.sub("[...]", name) for name in names):
+    for name in dict.fromkeys(INDEX.sub("[...]", name) for name in names):
         holder = name.partition("[")[0].rpartition(".")[0]
         groups.setdefault(holder or name, []).append(f"`{name}`")
     advice = "Register it if it is more than a temporary, a meter or a timer."
@@ -293,7 +292,7 @@ def join_names(names: Sequence[str]) -> str:
     """List names. Those that differ only by an index, as in a model's layers, count as one."""
     groups: dict[str, list[str]] = {}
     for name in names:
-        groups.setdefault(_INDEX.sub("[]", name), []).append(name)
+        groups.setdefault(INDEX.sub("[]", name), []).append(name)
     shown = [
         first if not rest else f"{first} (and {len(rest)} like it)"
         for first, *rest in groups.values()

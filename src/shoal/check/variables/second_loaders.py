@@ -12,12 +12,12 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from shoal.check.variables.report import ZIPPED, Finding, Likelihood
+from shoal.check.variables.zipped import list_zipped
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.state.loader_state import LoaderIterator, is_registered
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import Kind, layout_of
-from shoal.fleet.variables.report import ZIPPED, Finding, Likelihood
-from shoal.fleet.variables.zipped import list_zipped
 
 _MAX_WRAPPERS = 4
 

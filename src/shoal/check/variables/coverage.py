@@ -16,11 +16,11 @@ from torch.utils.data import DataLoader
 
 from shoal._support.dtensors import local_part
 from shoal._support.generators import GLOBAL_GENERATORS
+from shoal.check.variables.search import Change, Record
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.parts import Ownership, Part
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
-from shoal.fleet.variables.search import Change, Record
 
 _DECLARED_DEPTH = 6
 _MAX_LEAVES = 2**16

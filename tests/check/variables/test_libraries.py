@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 
-from tests.fleet.variables.test_variables import reported, run_steps, start
+from tests.check.variables.test_variables import reported, run_steps, start
 from tests.printed import list_warnings
 
 LIBRARY = """

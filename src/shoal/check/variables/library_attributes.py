@@ -15,10 +15,10 @@ from typing import Any
 
 from torch.utils.hooks import RemovableHandle
 
+from shoal.check.variables.search import Change
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, layout_of
-from shoal.fleet.variables.search import Change
 
 _NESTED_CONTAINERS = 2
 
