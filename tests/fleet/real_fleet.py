@@ -60,7 +60,7 @@ class FailsOnce:
         self._world = world
 
     def wait(self) -> None:
-        raise self._world._fail(RuntimeError("seen by one member only"))
+        raise self._world.fail_exchange("seen by one member only")
 
 
 def state_hash(fleet: shoal.Fleet) -> str:

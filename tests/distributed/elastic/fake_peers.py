@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from shoal.distributed.base import Position
 from shoal.distributed.control.base import SupervisorState
-from shoal.distributed.elastic import peers, rendezvous, timeouts, world
+from shoal.distributed.elastic import operations, peers, quorum_search, rendezvous, timeouts, world
 
 NEW = Position(-1, "")
 NOW = Position(5, "0000000a")
@@ -88,11 +88,12 @@ class FakePeers:
         }
         for name, replacement in replacements.items():
             monkeypatch.setattr(rendezvous, name, replacement)
-        for module in rendezvous, timeouts:
+        monkeypatch.setattr(quorum_search, "sleep", lambda seconds: None)
+        for module in quorum_search, rendezvous, timeouts:
             monkeypatch.setattr(module, "monotonic", lambda: self.now)
         monkeypatch.setattr(peers, "fetch_status", self._fetch_status)
-        monkeypatch.setattr(world, "PeerMonitor", Mock())
-        monkeypatch.setattr(world, "fetch_first_reduction", lambda *_: None)
+        monkeypatch.setattr(operations, "PeerMonitor", Mock())
+        monkeypatch.setattr(operations, "fetch_first_reduction", lambda *_: None)
         self.world = world.ElasticWorld(self.link, timing=TIMING, min_workers=min_workers)
         self.world.attach(self.holder)
         self.rendezvous = self.world._rendezvous

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 import torch
 
+from shoal.distributed.elastic.operations import EvaluationGuard
 from shoal.distributed.elastic.peers import PeerInfo
 from shoal.distributed.elastic.state_server import StateServer
-from shoal.distributed.elastic.world import EvaluationGuard
 from shoal.errors import UsageError
 
 SCORES, GRADIENTS = torch.zeros(9, dtype=torch.float64), torch.zeros(300)

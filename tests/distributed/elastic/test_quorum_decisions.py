@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from shoal.distributed.control.base import SupervisorState
-from shoal.distributed.elastic import peers, rendezvous
+from shoal.distributed.elastic import peers, quorum_search, rendezvous
 from shoal.distributed.elastic.peers import RendezvousError
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.transfer.serialization import TransferError
@@ -127,7 +127,7 @@ def test_a_failed_transfer_is_tried_again_until_the_deadline(make, monkeypatch, 
         renew(fleet, *[{"w1": {"position": LATER}}] * 10, intact=True)
     assert [bool(request.active) for request in fleet.requests[:2]] == [True, False]
     assert fleet.rendezvous.group is None
-    assert fleet.rendezvous._connectivity.needs_check
+    assert fleet.rendezvous.connectivity.needs_check
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
@@ -468,7 +468,7 @@ def test_only_a_sync_point_waits_for_a_member_that_answers_slowly(make, monkeypa
 
 def test_only_a_refusal_is_followed_by_a_pause_which_grows_with_the_fleet(make, monkeypatch):
     fleet, pauses = make(min_workers=40), []
-    monkeypatch.setattr(rendezvous, "sleep", pauses.append)
+    monkeypatch.setattr(quorum_search, "sleep", pauses.append)
     most, everyone = ({f"w{n}": {} for n in range(1, size)} for size in (39, 40))
     renew(fleet, None, PAIR, most, everyone)
     short, long = pauses
@@ -513,7 +513,7 @@ def test_the_warning_about_a_silent_peer_says_whether_training_waits(make, caplo
     fleet.link.needs_rank_zero = is_needed
     renew(fleet, {"w1": {"start_rank": 0}, "w2": {"start_rank": 2}})
     for name in "w1", "w2":
-        fleet.world._on_silent_peer(name)
+        fleet.world._operations._on_silent_peer(name)
     rank_zero, other = list_warnings(caplog)
     assert ("training waits" in rank_zero) == is_needed
     assert other == "Worker w2 is not responding. Continuing without it."

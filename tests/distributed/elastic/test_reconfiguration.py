@@ -269,7 +269,7 @@ def rendezvous(*answered: QuorumRequest) -> Rendezvous:
         timing=ElasticTimeouts(),
         coordinator=SimpleNamespace(request_quorum=lambda *_, **__: {b.name: b for b in answered}),
         required_workers=1,
-        _members={"w0": None, "w1": None},
+        members={"w0": None, "w1": None},
         membership=Membership(names=("w0", "w1"), ranks=(0,), token="duo"),
         group=None,
     )

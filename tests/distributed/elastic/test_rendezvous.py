@@ -76,7 +76,7 @@ def test_member_with_a_late_heartbeat_joins_the_evaluation(
 ) -> None:
     first, second = enter(), enter(RARELY_SEEN)
     join_both(first, second)
-    was_missed, look = threading.Event(), first._rendezvous._find_missing_peer
+    was_missed, look = threading.Event(), first._rendezvous.find_missing_peer
 
     def find_missing_peer(peers: Mapping[str, QuorumRequest], answer_seconds: float) -> str:
         found = look(peers, answer_seconds)
@@ -84,7 +84,7 @@ def test_member_with_a_late_heartbeat_joins_the_evaluation(
             was_missed.set()
         return found
 
-    first._rendezvous._find_missing_peer = find_missing_peer
+    first._rendezvous.find_missing_peer = find_missing_peer
     waiting = start_sync(first, shrink_only=True)
     assert was_missed.wait(60)
     for there in [start_sync(second, shrink_only=True), waiting]:

@@ -37,7 +37,7 @@ def fail_late_in_final_vote(world, member):
         time.sleep(0.3)
         if os.environ["SHOAL_WORKER"] == "w2":
             kill()
-        raise world._fail(RuntimeError("a peer has died"))
+        raise world.fail_exchange("a peer has died")
 
     def vote_and_fail(self, *arguments):
         if member.lifecycle is Lifecycle.FINISHED and os.environ["SHOAL_WORKER"] != "w1":

@@ -10,31 +10,26 @@ has seen any failure never votes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from shoal.distributed.base import Work
+from shoal.distributed.elastic.operations import ExchangeOperations
 from shoal.distributed.elastic.process_group import ElasticProcessGroup, Wait
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.errors import ShoalError, UsageError
-
-Operation = Callable[[ElasticProcessGroup, float], Wait]
-"""Starts a collective, given the group of all members and the time limit."""
 
 
 class Exchange(Protocol):
     """The world's open exchange."""
 
-    def start_collective(self, operation: Operation, tensor: Tensor) -> Work: ...
-
     def all_reduce(self, tensor: Tensor) -> Work: ...
 
     def vote(self, terms: Tensor | None = None) -> bool: ...
 
-    def fail_exchange(self, reason: str) -> None: ...
+    def fail_exchange(self, reason: str) -> object: ...
 
 
 class ShardCollectives:
@@ -48,8 +43,11 @@ class ShardCollectives:
         is_cancelled: Whether a worker of the replica does not use the model in this exchange.
     """
 
-    def __init__(self, exchange: Exchange, rendezvous: Rendezvous) -> None:
+    def __init__(
+        self, exchange: Exchange, operations: ExchangeOperations, rendezvous: Rendezvous
+    ) -> None:
         self._exchange = exchange
+        self._operations = operations
         self._rendezvous = rendezvous
         self.shard = rendezvous.shard
         self.replica_size = rendezvous.replica_size
@@ -81,20 +79,20 @@ class ShardCollectives:
 
     def all_gather(self, output: Tensor, tensor: Tensor) -> Work:
         """Start to concatenate the replica's tensors in ``output``, of which ``tensor`` may be a part."""
-        return self._exchange.start_collective(
+        return self._operations.start(
             lambda group, seconds: _replica_of(group).all_gather(output, tensor, seconds), tensor
         )
 
     def reduce_scatter(self, output: Tensor, tensor: Tensor) -> Work:
         """Start to sum this worker's part of the replica's tensors into ``output``."""
-        return self._exchange.start_collective(
+        return self._operations.start(
             lambda group, seconds: _replica_of(group).reduce_scatter(output, tensor, seconds),
             tensor,
         )
 
     def sum_in_replica(self, tensor: Tensor) -> Work:
         """Start an in-place sum over the replica."""
-        return self._exchange.start_collective(
+        return self._operations.start(
             lambda group, seconds: _replica_of(group).all_reduce(tensor, seconds), tensor
         )
 
@@ -106,7 +104,7 @@ class ShardCollectives:
                 return lambda: None
             return group.holders.all_reduce(tensor, seconds)
 
-        return self._exchange.start_collective(start, tensor)
+        return self._operations.start(start, tensor)
 
     def fail(self, reason: str) -> None:
         """Fail the exchange for all members."""
@@ -115,7 +113,7 @@ class ShardCollectives:
     def confirm(self) -> Work:
         """Start to wait on the host until the results of the GPU's queued collectives are known to be right."""
         nothing = torch.zeros(1, dtype=torch.int64, device="cpu")
-        return self._exchange.start_collective(ElasticProcessGroup.confirm_subgroups, nothing)
+        return self._operations.start(ElasticProcessGroup.confirm_subgroups, nothing)
 
     def vote(self, passes: int = 0) -> None:
         """Take part in the world's vote, and check on the way that the shards belong together.

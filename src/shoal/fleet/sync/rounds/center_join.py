@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -32,6 +32,7 @@ from torch import Tensor
 from shoal._support.tensors import byte_view
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.elastic import threads
+from shoal.distributed.elastic.world import ElasticWorld, fetch_last_notes
 from shoal.distributed.transfer.client import FetchedSnapshot, fetch, latest
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.distributed.transfer.server import WeightServer
@@ -40,9 +41,6 @@ from shoal.fleet.sync.rounds.choice import RuleChoice
 from shoal.fleet.sync.rounds.messages import ReplicaReport
 from shoal.sync.sparse_loco import SparseLoCo, SparseLoCoState
 from shoal.sync.stacked import Stacked
-
-if TYPE_CHECKING:
-    from shoal.distributed.elastic.world import ElasticWorld
 
 _log = logging.getLogger(__name__)
 # Another optimizer's state may hold what a fresh one cannot do without, such as a copy of the weights.
@@ -159,7 +157,7 @@ class CenterJoin:
         self._is_prefetching = True
         for attempt in range(_ATTEMPTS):
             try:
-                notes = self._world.fetch_last_notes()
+                notes = fetch_last_notes(self._world.link)
                 if not notes or self._is_cancelled():
                     return
                 reports = [ReplicaReport.decode(note) for note in notes]
