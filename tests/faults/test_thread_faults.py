@@ -12,7 +12,7 @@ import shoal
 from shoal import sync
 from shoal.distributed.base import DONE, SyncPoint
 from shoal.errors import ExchangeFailed
-from shoal.fleet.strategies.periodic import PeriodicStrategy
+from shoal.fleet.strategies.sync_points import SyncPoints
 from shoal.fleet.sync.rounds.driver import SyncDriver
 from tests.faults.counting_worker import SPARSE, Counter, CountingOptimizer, LosslessSparseLoCo
 from tests.support.thread_coordinator import Over
@@ -249,7 +249,7 @@ def test_sparse_loco_evaluates_its_center_only_while_training_goes_on(epochs):
     ],
 )
 def test_a_worker_that_alone_misses_a_round_before_an_evaluation_is_healed(rule, monkeypatch):
-    attempt, report, failed = SyncDriver._attempt, PeriodicStrategy._report, []
+    attempt, report, failed = SyncDriver._attempt, SyncPoints._report, []
 
     def fail_once(driver, rule, exchange, signals):
         result = attempt(driver, rule, exchange, signals)
@@ -260,10 +260,10 @@ def test_a_worker_that_alone_misses_a_round_before_an_evaluation_is_healed(rule,
             raise ExchangeFailed("The peer is gone.")
         return result
 
-    def evaluate_too(strategy, kind):
-        if (strategy.progress.step, kind) == (4, "train"):
-            strategy._request = replace(strategy._request, evaluates="mean")
-        return report(strategy, kind)
+    def evaluate_too(sync_points, kind, request):
+        if (sync_points._progress.step, kind) == (4, "train"):
+            request = replace(request, evaluates="mean")
+        return report(sync_points, kind, request)
 
     def loop(fleet, model, _):
         for x in fleet.steps(torch.arange(192.0).view(48, 4) / 192, local_batch=2, max_steps=12):
@@ -272,7 +272,7 @@ def test_a_worker_that_alone_misses_a_round_before_an_evaluation_is_healed(rule,
         return fleet._strategy.rounds.local_center
 
     monkeypatch.setattr(SyncDriver, "_attempt", fail_once)
-    monkeypatch.setattr(PeriodicStrategy, "_report", evaluate_too)
+    monkeypatch.setattr(SyncPoints, "_report", evaluate_too)
     assert torch.equal(*train_linear(rule, loop)) and failed
 
 

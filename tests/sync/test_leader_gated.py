@@ -306,7 +306,7 @@ def test_a_diverged_worker_gets_the_center_and_the_leaders_statistics():
     fleet.run_sync_point(lambda worker, exchange: worker.rounds.round(exchange))
     assert [model.weight.item() for model in models] == [2, 2, 2]
     assert [model.running_mean.item() for model in models] == [1, 1, 3]
-    assert [worker.rounds.leader_snapshot.row.tolist() for worker in fleet.workers] == [[2, 0]] * 3
+    assert [worker.rounds.leader.snapshot.row.tolist() for worker in fleet.workers] == [[2, 0]] * 3
 
 
 # The primary moves toward -9 instead of 1, and reports a loss of -1.

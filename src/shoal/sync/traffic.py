@@ -14,7 +14,7 @@ The simulator computes transfer times from the same records.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Literal
@@ -164,6 +164,10 @@ class TrafficLog:
     def total_bytes(self) -> int:
         """Return the payload over all links."""
         return sum(self.payload_bytes.values())
+
+    def count_since(self, before: Mapping[LinkClass, int]) -> dict[LinkClass, int]:
+        """Return each link's payload since ``before`` was copied from ``payload_bytes``."""
+        return {link: size - before[link] for link, size in self.payload_bytes.items()}
 
     def take(self) -> list[TransferRecord]:
         """Remove and return the kept records. The byte counts are unchanged."""

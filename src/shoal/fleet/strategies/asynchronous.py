@@ -18,20 +18,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 from shoal.data.coverage import EMPTY, Coverage
-from shoal.data.spans import LostPolicy
 from shoal.errors import DivergedError, ResumableStop, ShoalError
 from shoal.fleet.batches.source import BatchSource
-from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.strategies.base import LeavePoint
-from shoal.fleet.strategies.periodic import DEFAULT_PERIOD_STEPS, PeriodicStrategy
+from shoal.fleet.session import Collective, Lifecycle
+from shoal.fleet.strategies.pace import Due, Pace, WorkerParts
 from shoal.fleet.sync.rounds.async_leader import AsyncRounds
-from shoal.fleet.sync.rounds.driver import SyncDriver
-from shoal.fleet.sync.rounds.events import event_row
+from shoal.fleet.sync.rounds.attempt import SyncAttempt
+from shoal.fleet.sync.rounds.driver import DEFAULT_PERIOD_STEPS
+from shoal.fleet.sync.rounds.events import list_own_rows
 from shoal.fleet.sync.rounds.exchange import FleetExchange
 from shoal.fleet.sync.rounds.leases import (
     FreeList,
@@ -40,7 +40,7 @@ from shoal.fleet.sync.rounds.leases import (
     step_sizes,
     wait_for_reply,
 )
-from shoal.fleet.sync.rounds.messages import WorkerReport
+from shoal.fleet.sync.rounds.messages import Message, Quorum
 from shoal.fleet.sync.rounds.parameter_server_client import ServerLost
 from shoal.fleet.sync.rounds.trigger import BackgroundTrigger
 from shoal.sync.base import Event
@@ -53,70 +53,79 @@ _FAILOVER_ATTEMPTS = 5
 _STREAM_PERIODS = 8
 
 
-class AsyncStrategy(PeriodicStrategy):
+@dataclass
+class _Period:
+    """The time since the last sync point.
+
+    Attributes:
+        members: The workers that continued after it.
+        leases: This worker's, unless it has no steps or they have ended.
+        drawn_samples: Those that this worker has drawn.
+        pending: Under ``lost="discard"``, the positions that it has drawn since its last round.
+    """
+
+    members: Sequence[str] = ()
+    leases: RemoteLeases | None = None
+    drawn_samples: int = 0
+    pending: Coverage = EMPTY
+
+
+class BackgroundPace(Pace):
     """Let each worker run its own rounds, with leases that the launcher keeps."""
 
-    def __init__(
-        self, session: WorkerSession, *, rounds: SyncDriver, lost: LostPolicy, own: AsyncRounds
-    ) -> None:
-        super().__init__(session, rounds=rounds, trigger=BackgroundTrigger(), lost=lost)
-        self._elastic = cast("ElasticWorld", session.world)
-        self._store = self._elastic.coordination
+    is_synchronous = False
+
+    def __init__(self, parts: WorkerParts, world: ElasticWorld, own: AsyncRounds) -> None:
+        super().__init__(parts, BackgroundTrigger())
+        self._world = world
+        self._store = world.coordination
         self._own = own
-        self._leases: RemoteLeases | None = None
-        self._members: Sequence[str] = ()  # that continued after the last sync point
-        # The samples that this worker has drawn since the last sync point, and since its last round.
-        self._drawn_samples = 0
-        self._pending = EMPTY
+        self._period = _Period()
         self._failovers = 0
-        session.member.on_disconnect.append(self._hand_over)
+        parts.session.member.on_disconnect.append(self._hand_over)
 
     @property
-    def _period(self) -> int:
-        return self.rounds.rule.period or DEFAULT_PERIOD_STEPS
+    def _round_steps(self) -> int:
+        return self._rounds.rule.period or DEFAULT_PERIOD_STEPS
 
-    def _set_source(self, source: BatchSource) -> None:
-        super()._set_source(source)
+    def set_source(self, source: BatchSource) -> None:
         source.fix_length()
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        super().load_state_dict(state_dict)
-        self._leases = None
+    def forget(self) -> None:
+        super().forget()
+        self.end_period()
         self._own.forget()
 
     # Sync points
 
-    def _report(self, kind: Collective) -> dict[str, object]:
-        if self._request != WorkerReport() or self.session.member.lifecycle is Lifecycle.LEAVING:
-            self._elastic.request_sync_point()  # otherwise the peers come at the end of the epoch
+    def prepare_report(self, kind: Collective, *, is_scheduled: bool) -> None:
+        if not is_scheduled:
+            self.call_peers()  # otherwise they come at the end of the epoch
         if kind != "output":
             with suppress(ServerLost):  # the sync point then moves the server
-                self._communicate(partial(self._own.flush, self._members))
+                self._communicate(partial(self._own.flush, self._period.members))
         self._merge_reported()
-        return super()._report(kind) | self._own.report().encode()
 
-    def _list_drawn(self) -> tuple[Coverage, Coverage]:
-        if self._leases is None:
+    def list_drawn(self) -> tuple[Coverage, Coverage]:
+        if self._period.leases is None or not self._samples.discards_lost:
             return EMPTY, EMPTY
-        return wait_for_reply(self._store.pending(), self._elastic.timing.patience_seconds), EMPTY
+        return wait_for_reply(self._store.pending(), self._world.timing.patience_seconds), EMPTY
 
-    def _on_quorum(self, exchange: FleetExchange) -> None:
-        super()._on_quorum(exchange)
+    def report(self) -> Message:
+        return self._own.report()
+
+    def on_quorum(self, exchange: FleetExchange) -> Coverage:
         self._record(self._own.on_quorum(exchange))
-        self._merged = self._own.shared_coverage(exchange)
+        return self._own.shared_coverage(exchange)
 
-    def _exchange(self, exchange: FleetExchange) -> bool:
-        super()._exchange(exchange)
+    def end_exchange(self, exchange: FleetExchange) -> None:
         exchange.confirm()
-        return True
 
-    def _commit_samples(self, *, rereads: bool) -> None:
-        super()._commit_samples(rereads=rereads)
-        self._leases = None
+    def end_period(self) -> None:
+        self._period.leases = None
 
-    def _commit_sync_point(self) -> None:
-        super()._commit_sync_point()
-        self.session.member.note_departures(self.quorum.sync_point.leaving)
+    def after_sync_point(self, quorum: Quorum) -> None:
+        self._session.member.note_departures(quorum.sync_point.leaving)
         self._take_lease()
         if self._own.is_interrupted:
             self._run_own_round()
@@ -124,120 +133,112 @@ class AsyncStrategy(PeriodicStrategy):
 
     # Samples
 
-    def _count_steps_left(self, workers: int) -> int:
+    def count_steps_left(self, workers: int) -> int:
         # Workers make different numbers of steps, so the limit applies to their mean.
-        source = self._source
+        source = self._samples.source
         if source.limit_steps is None:
             return source.steps_left
-        done = self.progress.offset
-        per_step = self._global_batch
+        done = self._progress.offset
+        per_step = self.global_batch
         if source.reader.settings.samples_batches:
             done = len(source.reader.boundaries or [0]) - 1 - len(self._free_batches())
             per_step = source.batching.count_micro_batches(workers)
         return max(0, source.limit_steps - done // per_step)
 
     def _free_batches(self) -> list[tuple[int, int]]:
-        assert self.accounts.ledger is not None
-        return list(self._source.sampled_batches(self.accounts.ledger.free.spans))
+        return list(self._samples.source.sampled_batches(self._samples.ledger.free.spans))
 
     def _list_free(self, workers: int) -> FreeList:
-        source = self._source
-        ledger = self.accounts.ledger
-        assert ledger is not None
+        source = self._samples.source
+        ledger = self._samples.ledger
         if not source.ends_early:
             return FreeList(ledger.late | ledger.free, epoch_size=ledger.samples)
-        steps = self._count_steps_left(workers)
+        steps = self.count_steps_left(workers)
         if source.reader.settings.samples_batches:
             count = steps * source.batching.count_micro_batches(workers)
             batches = list(islice(self._free_batches(), count))
             return FreeList(Coverage.of(batches), batches)
         if source.reader.settings.is_stream:
-            steps = min(steps, _STREAM_PERIODS * self._period * self._steps_per_update)
-        return FreeList(
-            ledger.free.slice(0, source.count_next(steps * self._global_batch, workers))
-        )
+            steps = min(steps, _STREAM_PERIODS * self._round_steps * self._updates.steps_per_update)
+        return FreeList(ledger.free.slice(0, source.count_next(steps * self.global_batch, workers)))
 
-    def _begin_period(self, workers: int, *, has_steps: bool) -> None:
-        batching = self._source.batching
-        quorum = self.quorum
-        self._members = quorum.staying
-        self._drawn_samples = 0
-        self._pending = EMPTY
-        self._store.begin_period(self.progress.lineage)
+    def begin_period(self, attempt: SyncAttempt, workers: int, *, has_steps: bool) -> None:
+        batching = self._samples.source.batching
+        quorum = attempt.quorum
+        self._period = _Period(quorum.staying)
+        self._store.begin_period(self._progress.lineage)
         self.lease = WorkerLease.empty()
-        has_steps &= quorum.me in quorum.staying and not self.progress.stopped
+        has_steps &= quorum.me in quorum.staying and not self._progress.stopped
         free = self._list_free(workers) if has_steps else FreeList()
-        leased = free.positions.size if self._source.ends_early else 0
-        self.executor.clock.restart(quorum.membership.token, self._global_batch, leased)
+        self._restart_clock(quorum, free.positions)
         if not has_steps:
             return
         unit = batching.micro_batch if free.batches else 1
-        sizes = step_sizes(-(-self._global_batch // unit), batching.micro_batch // unit, workers)
+        sizes = step_sizes(-(-self.global_batch // unit), batching.micro_batch // unit, workers)
         size = max(1, sizes[quorum.staying.index(quorum.me)])
-        self.executor.begin_period(size * unit)
-        self._leases = RemoteLeases(
+        self._executor.begin_period(size * unit)
+        self._period.leases = RemoteLeases(
             self._store,
             free,
             size=size,
             micro_batch=batching.micro_batch,
             workers=workers,
-            period=self._period * self._steps_per_update,
-            timeout_seconds=self._elastic.timing.patience_seconds,
+            period=self._round_steps * self._updates.steps_per_update,
+            timeout_seconds=self._world.timing.patience_seconds,
         )
 
     def _take_lease(self) -> None:
+        if self._period.leases is None:
+            return
         try:
-            self.lease = self._leases.take() if self._leases else self.lease
+            self.lease = self._period.leases.take()
         except ResumableStop:
-            self.session.checkpoint_before_stop()
+            self._session.checkpoint_before_stop()
             raise
 
     def _merge_reported(self) -> None:
         """Count the samples that the peers have reported in their rounds, under a leader rule."""
-        if self._leases is not None:
-            self.rounds.coverage |= self._store.trained
+        if self._period.leases is not None:
+            self._rounds.coverage |= self._store.trained
 
     def _schedule_checkpoint(self) -> None:
         # A leader from an earlier epoch would lose samples that may not be readable again.
-        leader = self.rounds.leader_snapshot
-        ledger = self.accounts.ledger
+        session = self._session
+        leader = self._rounds.leader.snapshot
+        ledger = self._samples.accounts.ledger
         is_current = leader is None or ledger is None or leader.coverage.prefix >= ledger.closed
-        self._checkpoint_due = (
-            is_current and self.session.saver.is_checkpoint_due and self.session.member.is_writer
+        self.is_checkpoint_due = (
+            is_current and session.saver.is_checkpoint_due and session.member.is_writer
         )
 
     # Rounds
 
-    def _plan_reduction(self, lease: WorkerLease) -> None:
-        """Reduce no gradients, because that needs all workers."""
-
-    def _end_period_early(self, lease: WorkerLease) -> bool:
-        return False  # _after_step looks for a request after every update
-
-    def _after_step(self, lease: WorkerLease, drawn: Coverage, *, has_update: bool) -> None:
-        self._drawn_samples += drawn.size
-        if self._discards:
-            self._pending |= drawn
-        self._store.record_drawn(self._drawn_samples, self._pending)
+    def after_step(self, lease: WorkerLease, drawn: Coverage, *, has_update: bool) -> Due:
+        self._period.drawn_samples += drawn.size
+        if self._samples.discards_lost:
+            self._period.pending |= drawn
+        self._store.record_drawn(self._period.drawn_samples, self._period.pending)
         is_due = has_update and self._after_update()
+        leases = self._period.leases
         # Checked after every update, so that the first worker to arrive waits for one at most.
-        if has_update and self._elastic.is_sync_point_requested:
-            self._call_sync_point()
-        elif self._leases is not None and self.lease is lease:  # unless a failover has replaced it
-            self._leases.prefetch(lease)
+        if has_update and self._world.is_sync_point_requested:
+            self.synchronize()
+        elif leases is not None and self.lease is lease:  # unless a failover has replaced it
+            leases.prefetch(lease)
             if lease.is_over:
                 self._take_lease()
         if is_due:
             self._schedule_checkpoint()
+        return Due.NOTHING
 
     def _after_update(self) -> bool:
         """Apply what has arrived, and run this worker's round if its period is over. Return whether."""
-        rounds = self.rounds
+        rounds = self._rounds
         self._communicate(self._own.apply_arrived)
         has_rounds = rounds.rule.period is not None
-        is_due = rounds.is_due if has_rounds else rounds.steps % self._period == 0
+        is_due = rounds.is_due if has_rounds else rounds.steps % self._round_steps == 0
         if is_due and not rounds.averages:
-            ledger = self.accounts.ledger
+            ledger = self._samples.accounts.ledger
             accounted = ledger.accounted - ledger.late if ledger else EMPTY
             self._store.record_trained(rounds.coverage - accounted)
         if is_due and has_rounds:
@@ -245,61 +246,51 @@ class AsyncStrategy(PeriodicStrategy):
         else:
             rounds.rest()
         if is_due:
-            self._pending = EMPTY
+            self._period.pending = EMPTY
             self._merge_reported()
             # Schedules follow the fleet's sample count. A lone worker's estimate is already exact.
-            if len(self._members) > 1:
-                self.executor.clock.correct(self.progress.cursor + self._store.drawn)
+            if len(self._period.members) > 1:
+                self._executor.clock.correct(self._progress.cursor + self._store.drawn)
         return is_due
 
-    def _call_sync_point(self) -> None:
-        self._catch_up()
-        self._elastic.request_sync_point()
-        self._synchronize()
+    def call_peers(self) -> None:
+        self._world.request_sync_point()
 
     def _run_own_round(self) -> None:
-        if self.rounds.rule.center_at == "server":
-            self.session.recorder.phase("exchange")  # waiting for the server is not a hang
+        rounds = self._rounds
+        if rounds.rule.center_at == "server":
+            self._session.recorder.phase("exchange")  # waiting for the server is not a hang
         try:
-            self._communicate(partial(self._own.run_round, self._members))
-            self.rounds.totals.count += 1
+            self._communicate(partial(self._own.run_round, self._period.members))
+            rounds.totals.count += 1
             self._failovers = 0
         except DivergedError:
-            self._checkpoint_after_divergence()
+            self.checkpoint_after_divergence()
             raise
         except ServerLost as error:
             self._failovers += 1
             if self._failovers > _FAILOVER_ATTEMPTS:
                 raise ShoalError(
-                    f"Cannot reach the parameter server of {self.rounds.rule.name} after "
+                    f"Cannot reach the parameter server of {rounds.rule.name} after "
                     f"{_FAILOVER_ATTEMPTS} attempts ({error}), although its worker is alive. Workers must "
                     "be able to reach each other on all ports."
                 ) from error
-            self._call_sync_point()  # moves the server, then finishes this round
+            self.synchronize()  # moves the server, then finishes this round
 
     def _communicate(self, run: Callable[[], tuple[Event, ...]]) -> None:
         """Run a part of this worker's round, and record its cost and its events."""
-        totals = self.rounds.totals
-        with totals.timing(), totals.counting_bytes(self.rounds.traffic):
+        totals = self._rounds.totals
+        with totals.timing(), totals.counting_bytes(self._rounds.traffic):
             events = run()
         self._record(events)
 
     def _record(self, events: tuple[Event, ...]) -> None:
-        for event in events:
-            self.session.recorder.event(event_row(event, self._own.names) | {"own": True})
-
-    def leave(self, point: LeavePoint) -> None:
-        if point is LeavePoint.IN_STEP:
-            self.abort_step()
-        self._leave_at_sync_point()
-        if self.world.survivors:
-            self.session.member.disconnect()
+        for row in list_own_rows(events, self._own.names):
+            self._session.recorder.event(row)
 
     def _hand_over(self) -> None:
-        if self.session.member.lifecycle is not Lifecycle.FINISHED:
+        if self._session.member.lifecycle is not Lifecycle.FINISHED:
             self._own.hand_over()
 
     def close(self) -> None:
-        self.session.member.disconnect()
         self._own.close()
-        self.rounds.transport.close()

@@ -158,10 +158,14 @@ class StrategyFactory:
 
     def _local_steps(self) -> SyncStrategy:
         from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
-        from shoal.fleet.strategies.asynchronous import AsyncStrategy
+        from shoal.fleet.strategies.asynchronous import BackgroundPace
+        from shoal.fleet.strategies.free_samples import FreeSamples
+        from shoal.fleet.strategies.pace import SynchronousPace, WorkerParts
         from shoal.fleet.strategies.periodic import PeriodicStrategy
+        from shoal.fleet.sync.rounds.accumulation import UpdateCounter
         from shoal.fleet.sync.rounds.center_join import CenterJoin
         from shoal.fleet.sync.rounds.driver import SyncDriver
+        from shoal.fleet.sync.rounds.events import RoundLog
         from shoal.fleet.sync.rounds.flat import FlatWeights
         from shoal.fleet.sync.rounds.transport import ChainTransport, HttpTransport
         from shoal.fleet.sync.rounds.trigger import FixedTrigger, TotalCountTrigger
@@ -197,15 +201,23 @@ class StrategyFactory:
         rounds.shards = options.shards
         session = self.make_session(worker_state, rounds)
         lost = "again" if options.lost == "again" else "discard"
+        parts = WorkerParts(
+            session=session,
+            executor=executor,
+            rounds=rounds,
+            samples=FreeSamples(session, rounds, lost=lost),
+            updates=UpdateCounter(rounds, executor),
+            log=RoundLog(session.recorder, rounds, world, unit="worker"),
+        )
         if options.trigger == "background" and elastic is not None:
             rounds.features.add(Feature.BACKGROUND)
             own = _async_rounds(rounds, elastic)
-            return AsyncStrategy(session, rounds=rounds, lost=lost, own=own)
+            return PeriodicStrategy(parts, BackgroundPace(parts, elastic, own))
         if options.trigger == "total-count":
             trigger = TotalCountTrigger(None if elastic is None else elastic.coordination)
         else:  # the store is only needed to end a long period early
             trigger = FixedTrigger(lambda: None if elastic is None else elastic.link.coordination)
-        return PeriodicStrategy(session, rounds=rounds, trigger=trigger, lost=lost)
+        return PeriodicStrategy(parts, SynchronousPace(parts, trigger))
 
     def _without_chosen_output(self) -> StrategyFactory:
         """A group's module keeps its own model, so evaluations score that unless the user names another."""

@@ -34,7 +34,6 @@ from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import Span
 from shoal.distributed.base import Membership, SyncPointWorld
-from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.batches.source import BatchSource
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
@@ -42,6 +41,7 @@ from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.attempt import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.all_reduce import AllReduceStrategy
+from shoal.fleet.strategies.group_log import GroupSampleLog
 from shoal.fleet.strategies.round_plan import RoundPlanner
 from shoal.fleet.sync.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.sync.groups.driver import GroupSyncDriver
@@ -52,7 +52,7 @@ from shoal.fleet.sync.groups.samples import EpochStatus, GroupSamples
 from shoal.fleet.sync.groups.stored import StoredFields, stored
 from shoal.fleet.sync.groups.trigger import GroupTrigger
 from shoal.fleet.sync.groups.worker_state import GROUP_STATE, GroupWorkerState
-from shoal.fleet.sync.rounds.events import log_degenerate, log_pull, log_totals
+from shoal.fleet.sync.rounds.events import RoundLog
 from shoal.fleet.sync.rounds.output_model import LocalModelSelector, Which, load_output_model
 from shoal.sync.conflicts import Feature, check_features
 from shoal.sync.leader import Leader
@@ -63,8 +63,6 @@ _log = logging.getLogger(__name__)
 POLL_SECONDS = 0.5
 FINAL_EXCHANGE_TIMEOUT_SECONDS = 30.0
 """How long a group whose members have all left waits for the other groups to end."""
-
-_FLEET_WIDE_EVENTS = ("round", "lock_in")
 
 
 @dataclass(eq=False)
@@ -121,10 +119,11 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._link = link
         self._trigger = trigger
         self._has_compared_data = False
-        self._meter = SocketMeter(session.world, rounds)
+        self._log = RoundLog(session.recorder, rounds, session.world, unit="group")
         self._step_positions = Coverage()  # of all members, in the step that was planned last
         self._untrained = Coverage()  # before that step
         self._shared = _GroupState()
+        self._sample_log = GroupSampleLog(session, samples, lambda: self._shared.epoch_size)
         self._is_run_over = False
         self._polls = _PollHistory()
         self._planner = RoundPlanner(session, rounds)
@@ -175,6 +174,11 @@ class HierarchicalStrategy(AllReduceStrategy):
     @property
     def _is_first_group(self) -> bool:
         return self._link.group == min(self._shared.groups, default=self._link.group)
+
+    @property
+    def _writes_for_run(self) -> bool:
+        """As ``is_primary``, but without joining the fleet or completing a leave."""
+        return self.session.member.is_writer and self._is_first_group
 
     # Steps
 
@@ -280,14 +284,14 @@ class HierarchicalStrategy(AllReduceStrategy):
         step = session.steps.last
         assert step is not None
         if is_first and self.is_primary:
-            log_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
+            self._log.log_pull(lr=step.lr, step=self.progress.step)
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
         self._planner.follow_update(
             replicas=self._link.groups,
             global_batch=step.plan.global_batch,
             accumulation=1,
-            is_primary=session.member.is_writer and self._is_first_group,
+            is_primary=self._writes_for_run,
         )
         self._is_run_over = False
         self._shared.has_compared_replicas = False
@@ -499,10 +503,8 @@ class HierarchicalStrategy(AllReduceStrategy):
             self._apply_sync(result, reports, ends_epoch=operation == "epoch")
         is_replaced = result.tree is not None and (self.progress.cursor or not is_new)
         if is_replaced and self.session.member.is_writer:
-            self._log_replacement(is_new=is_new)
-        for row in result.events:
-            self._record(row, dict(result.payload_by_link))
-        self._meter.look()
+            self._sample_log.log_replacement(is_new=is_new)
+        self._log_round(result)
         if result.is_last:
             self._apply_end(result)
 
@@ -518,10 +520,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._shared.history = result.history
         if any(one.stopped for one in reports) and not progress.stopped:
             progress.stopped = StopPoint.IN_EPOCH
-        groups_before = len(self._shared.groups)
         self._shared.groups = tuple(one.group for one in reports)
-        if groups_before != len(reports) and self.is_primary:
-            log_degenerate(recorder, self.rounds, len(reports), progress.step, unit="group")
+        self._log.log_members(len(reports), progress.step, is_primary=self._writes_for_run)
         surviving = Coverage.decode(result.surviving)
         waiting = {one.group for one in reports if one.is_waiting(surviving)}
         training = {one.group for one in reports if not one.ended} - waiting
@@ -538,8 +538,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         elif ends_epoch and (progress.stopped or self._link.group not in waiting):
             samples.end_epoch()
             self.session.length.end_epoch()
-            if self.session.member.is_writer and self._is_first_group:
-                self._log_samples(samples.surviving - samples.lost)
+            if self._writes_for_run:
+                self._sample_log.log_totals(samples.surviving - samples.lost)
 
     def _apply_end(self, result: OperationResult) -> None:
         recorder = self.session.recorder
@@ -548,9 +548,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         for which, state in result.served.items():
             model = self.session.executor.model
             self._selector.served[which] = load_output_model(cast(Which, which), step, state, model)
-        log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
-        if self.session.member.is_writer and self._is_first_group:
-            self._log_samples(Coverage.decode(result.surviving))
+        self._log.log_totals(step=step, trigger=self._trigger.name)
+        if self._writes_for_run:
+            self._sample_log.log_totals(Coverage.decode(result.surviving))
             if lost := self.samples.lost.size:
                 _log.warning(
                     "The updates of %d samples were lost with a group, and were not trained again.",
@@ -558,21 +558,6 @@ class HierarchicalStrategy(AllReduceStrategy):
                 )
                 used = Coverage.decode(result.surviving).size
                 recorder.account(step=step, used=used, discarded=lost, lost=lost, is_due=False)
-
-    def _log_samples(self, used: Coverage, **more: object) -> None:
-        """Record the whole run's sample counts, as far as this group knows them."""
-        session = self.session
-        size = self._shared.epoch_size or MAX_SAMPLES
-        discarded = self.samples.lost.size
-        totals = {"drawn": used.size + discarded, "used": used.size, "discarded": discarded}
-        is_limited = session.length.max_steps or session.length.max_samples
-        is_limited = (
-            is_limited or session.epochs.source is None or session.epochs.source.limit_steps
-        )
-        if session.length.max_epochs and size < MAX_SAMPLES and not is_limited:
-            rest = Coverage.of([(self.progress.epoch * size, session.length.max_epochs * size)])
-            totals["planned"] = (self.samples.planned | rest).size
-        session.recorder.event({"kind": "account", "step": self.progress.step, **totals, **more})
 
     @torch.no_grad()
     def _load_round(self, result: OperationResult) -> None:
@@ -610,30 +595,12 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._shared.has_compared_replicas = has_compared
         self.session.on_state_loaded.call()
 
-    def _log_replacement(self, *, is_new: bool) -> None:
-        progress = self.progress
-        size = self._shared.epoch_size or 0
-        # Earlier epochs' samples that no weights have. Some group may still train them.
-        missing = (self.samples.planned - self.samples.surviving).within((0, progress.epoch * size))
-        self.session.recorder.event(
-            {
-                "kind": "group_entered" if is_new else "group_replaced",
-                "group": self._link.group,
-                "step": progress.step,
-                "samples": progress.cursor,
-                "epoch": progress.epoch,
-                "untrained_samples": missing.size,
-            }
-        )
-
-    def _record(self, row: dict[str, Any], payload: dict[str, int]) -> None:
-        is_shared = row["kind"] in _FLEET_WIDE_EVENTS and not row.get("own")
-        if not self.session.member.is_writer or (is_shared and not self._is_first_group):
-            return
-        if row["kind"] == "round":
-            sent = {"payload_bytes": sum(payload.values()), "payload_by_link": payload}
-            row = {**row, "groups": list(self._shared.groups), **sent}
-        self.session.recorder.event(row)
+    def _log_round(self, result: OperationResult) -> None:
+        groups = {"groups": list(self._shared.groups)}
+        rows: list[dict[str, Any]] = []
+        if self.session.member.is_writer:
+            rows = [row | groups if row["kind"] == "round" else row for row in result.events]
+        self._log.log_rows(rows, result.payload_by_link, is_primary=self._is_first_group)
 
     # Output models
 
@@ -659,6 +626,6 @@ class HierarchicalStrategy(AllReduceStrategy):
         if is_preempted and session.member.is_writer and self._shared.entered:
             # No sync follows, so the launcher merges the coverage of the groups' last checkpoints.
             used = (self.samples.surviving | self.rounds.coverage) - self.samples.lost
-            self._log_samples(used, coverage=used.encode(), syncs=self._shared.syncs)
+            self._sample_log.log_totals(used, coverage=used.encode(), syncs=self._shared.syncs)
         super().close()
         self._representative.close()

@@ -21,8 +21,9 @@ from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.sync.rounds.async_leader import AsyncLeaderFollower
-from shoal.fleet.sync.rounds.driver import LeaderSnapshot, SyncDriver
+from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights
+from shoal.fleet.sync.rounds.leader import LeaderSnapshot
 from shoal.fleet.sync.rounds.leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.sync.rounds.transport import ChainTransport
 from shoal.launcher.membership.coordination_store import CoordinationStore
@@ -274,35 +275,35 @@ def test_joiners_and_checkpoints_get_the_leaders_model(fleet: Any) -> None:
     first, second = fleet(2)
     first.turn(1.0, loss=0.5)
     second.turn(3.0, loss=0.9)
-    led = second.rounds.leader_snapshot
+    led = second.rounds.leader.snapshot
     assert led is not None and led.worker == 0 and not led.is_own
     assert set(led.row.tolist()) == {1.0}
     means = first.model.body[1].running_mean
     assert torch.equal(led.statistics["0.running_mean"][0], means)
     assert not torch.equal(second.model.body[1].running_mean, means)
     second.turn(2.0, loss=0.1)
-    assert second.rounds.leader_snapshot is None, "it leads itself"
+    assert second.rounds.leader.snapshot is None, "it leads itself"
 
 
 def test_last_worker_checkpoints_its_own_model(fleet: Any) -> None:
     first, second = fleet(2)
     first.turn(1.0, loss=0.5)
     second.turn(3.0, loss=0.9)
-    assert second.rounds.leader_snapshot is not None
+    assert second.rounds.leader.snapshot is not None
     del second.follower._status_store.kept["w0"]  # as when its process has ended
     second.turn(2.0, loss=0.9)
-    assert second.rounds.leader_snapshot is None
+    assert second.rounds.leader.snapshot is None
 
 
 def test_without_rounds_a_model_that_led_is_kept_until_the_next_step(fleet: Any) -> None:
     (worker,) = fleet(1, Independent())
     rounds = worker.rounds
-    rounds.leader_snapshot = LeaderSnapshot(
+    rounds.leader.snapshot = LeaderSnapshot(
         worker=1, is_own=False, row=torch.zeros_like(rounds.flat.flat)
     )
     rounds.observe(lr=0.1, loss=0.5, samples=1)
     rounds.rest()
-    assert rounds.leader_snapshot is None
+    assert rounds.leader.snapshot is None
 
 
 def test_leader_must_have_published_the_weights_it_scored(fleet: Any) -> None:

@@ -1,4 +1,4 @@
-"""A round can be followed within the five files that docs/architecture.md names."""
+"""A round can be followed within the files that docs/architecture.md names."""
 
 import sys
 import traceback
@@ -17,6 +17,9 @@ FILES = {
     "fleet/fleet.py",
     "fleet/training_step.py",
     "fleet/strategies/periodic.py",
+    "fleet/strategies/pace.py",
+    "fleet/strategies/sync_points.py",
+    "fleet/strategies/free_samples.py",
     "fleet/sync/rounds/driver.py",
     "fleet/sync/rounds/exchange.py",
 }
@@ -29,7 +32,7 @@ STAGES = {
 }
 
 
-def test_only_five_files_and_the_rule_lead_to_the_stages_of_a_leader_round():
+def test_only_these_files_and_the_rule_lead_to_the_stages_of_a_leader_round():
     shared = {"sent": {}, "gathered": {}, "mail": defaultdict(deque)}
     callers = defaultdict(set)
 

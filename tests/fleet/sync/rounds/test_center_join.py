@@ -38,7 +38,7 @@ def publish_more(join, state, *others):  # The center is not always a member's n
 def measure(replica, tree):
     seen["snapshot_bytes"] = sum(t.nbytes for t in state_to_tensors(tree).values())
     restore(replica, tree)
-    center = replica.rounds._state and replica.rounds.local_center
+    center = replica.rounds.state and replica.rounds.local_center
     seen["starts_at_center"] = center is not None and torch.equal(center, replica.rounds.flat.x)
 
 CenterJoin._fetch_outer, CenterJoin.publish = fetch_slowly, publish_more
@@ -51,7 +51,7 @@ joined_at = None
 for x in fleet.steps(torch.eye(200).repeat(10, 1), local_batch=2, max_steps=3000):
     fleet.backward((model(x) - x).square().mean())
     fleet.step()
-    state = fleet._session.rounds._state
+    state = fleet._session.rounds.state
     seen["centers"][state.rounds] = [state.center.double().sum().item(), state.buffer.norm().item()]
     time.sleep(0.02)
     joined_at = joined_at or (name == "w2" and fleet.step_count)

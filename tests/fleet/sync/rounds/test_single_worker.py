@@ -17,7 +17,7 @@ from torch import nn
 import shoal
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.sync.rounds.driver import LeaderSnapshot
+from shoal.fleet.sync.rounds.leader import LeaderSnapshot
 from shoal.sync import (
     EAMSGD,
     EASGD,
@@ -319,7 +319,7 @@ def test_snapshot_does_not_alias_the_receive_buffer() -> None:
     fleet, _, _ = train(1, sync=Leader(sync_every=4, global_sync_every=4, pull=0.1))
     assert fleet._rounds is not None
     row = torch.ones_like(fleet._rounds.flat.flat)
-    fleet._rounds.leader_snapshot = LeaderSnapshot(worker=1, is_own=False, row=row)
+    fleet._rounds.leader.snapshot = LeaderSnapshot(worker=1, is_own=False, row=row)
     tree: Any = fleet._worker_state.snapshot()
     row.zero_()
     assert set(tree["model"]["0.weight"].flatten().tolist()) == {1.0}
@@ -501,7 +501,7 @@ def test_an_unknown_model_is_not_evaluated() -> None:
 def test_center_is_evaluated_and_saved(rule: SyncRule[Any], tmp_path: Path) -> None:
     fleet, model, _ = train(1, sync=rule)
     rounds: Any = fleet._rounds
-    center = rounds.rule.center(rounds._state)
+    center = rounds.rule.center(rounds.state)
     center = rounds.server_state.value if center is None else center
     fleet.save(tmp_path / "center", which="center")
     written = load_file(tmp_path / "center")

@@ -16,15 +16,12 @@ from torch import Tensor
 from shoal.data.coverage import Coverage
 from shoal.distributed.base import SyncPointWorld
 from shoal.fleet.sync.groups.link import group_number
-from shoal.fleet.sync.rounds.driver import SyncDriver
+from shoal.fleet.sync.rounds.driver import DEFAULT_PERIOD_STEPS, SyncDriver
 from shoal.fleet.sync.rounds.exchange import FleetExchange
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.sync.rounds.transport import BroadcastTransport
 from shoal.sync.base import Event
 from shoal.sync.policies import AuxiliaryState
-
-DEFAULT_SYNC_STEPS = 64
-"""Steps between inter-group syncs for a rule without rounds."""
 
 
 class GroupSyncDriver(SyncDriver):
@@ -47,14 +44,14 @@ class GroupSyncDriver(SyncDriver):
             auxiliary=auxiliary,
             world=world,
             transport=transport,
-            wire=self._wire,
+            wire=self.wire,
         )
         staged.choice = copy.copy(self.choice)
         staged.totals = copy.copy(self.totals)
         staged.score.probe = self.score.probe
         # The copy counts traffic separately. Members adopt its counts with the result.
         staged._count_from(self._counted())
-        staged._state = self._state
+        staged.state = self.state
         staged.coverage = self.coverage
         staged.prepared = self.prepared
         staged.shards = self.shards
@@ -71,7 +68,7 @@ class GroupSyncDriver(SyncDriver):
 
     def add_parameters(self, indices: Iterable[int]) -> None:
         """Also accept parameters before the group's entry, when the rule has no state yet."""
-        if self._state is None:
+        if self.state is None:
             self.flat.select(sorted({*self.flat.indices, *indices}))
         else:
             super().add_parameters(indices)
@@ -80,7 +77,7 @@ class GroupSyncDriver(SyncDriver):
     def is_due(self) -> bool:
         """Whether an inter-group sync is due."""
         if self.rule.period is None:
-            return self.since >= DEFAULT_SYNC_STEPS
+            return self.since >= DEFAULT_PERIOD_STEPS
         return super().is_due
 
     def round(self, exchange: FleetExchange) -> tuple[Event, ...]:
@@ -92,7 +89,7 @@ class GroupSyncDriver(SyncDriver):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the complete state, which all members share."""
-        state = None if self._state is None else self.rule.state_dict(self._state)
+        state = None if self.state is None else self.rule.state_dict(self.state)
         return {
             **super().state_dict(),
             "state": state,
@@ -106,7 +103,7 @@ class GroupSyncDriver(SyncDriver):
         """Load another member's state exactly, raising UsageError if its rule differs."""
         super().load_state_dict(values)
         if values["state"] is not None:
-            self._state = self.rule.load_state_dict(values["state"])
+            self.state = self.rule.load_state_dict(values["state"])
         self.prepared = Coverage.decode(values["prepared"])
         self.score.losses.extend(float(loss) for loss in values["losses"])
         self._count_from(values["traffic"])

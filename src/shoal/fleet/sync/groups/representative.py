@@ -56,10 +56,10 @@ from shoal.fleet.sync.groups.messages import (
 from shoal.fleet.sync.groups.worker_state import GROUP_STATE, GroupWorkerState
 from shoal.fleet.sync.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.sync.rounds.collectives import MessageGather
-from shoal.fleet.sync.rounds.driver import broadcast_leader, load_leader
-from shoal.fleet.sync.rounds.events import event_row
+from shoal.fleet.sync.rounds.events import list_own_rows
 from shoal.fleet.sync.rounds.exchange import FleetExchange
 from shoal.fleet.sync.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights, StagedWeights
+from shoal.fleet.sync.rounds.leader import broadcast_leader, load_leader
 from shoal.fleet.sync.rounds.output_model import build_output_model, list_outputs
 from shoal.fleet.sync.rounds.transport import BroadcastTransport, HttpTransport
 from shoal.sync.base import Event
@@ -297,7 +297,7 @@ class GroupRepresentative:
                 own.totals.count += 1
         own.coverage |= store.trained
         connection.meter.look()
-        rows = [event_row(event, follower.names) | {"own": True} for event in events]
+        rows = list_own_rows(events, follower.names)
         return replace(self._outcome(own, None, before), events=rows)
 
     def _list_awaited(self, report: GroupReport, waited_seconds: float) -> tuple[int, ...]:
@@ -457,7 +457,7 @@ class GroupRepresentative:
         """Collect what the staged driver has changed. ``before`` holds its earlier payload."""
         flat = own.flat
         auxiliary = own.auxiliary
-        payload = {str(link): n - before[link] for link, n in own.traffic.payload_bytes.items()}
+        payload = {str(link): size for link, size in own.traffic.count_since(before).items()}
         if tree is not None:
             assert isinstance(flat, SnapshotWeights)
             flat.store()

@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from math import inf, isfinite, nan
 
 import torch
+from torch import Tensor
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.control.coordination_client import CoordinationClient
@@ -38,9 +39,11 @@ from shoal.fleet.sync.rounds.exchange import (
     nodes_of,
     worker_number,
 )
+from shoal.fleet.sync.rounds.leader import find_downloaded_leader
 from shoal.fleet.sync.rounds.messages import LeaderStatus, Message
 from shoal.fleet.sync.rounds.score import drop_explained_lock_in
 from shoal.sync.base import Event
+from shoal.sync.policies import apply_policies
 from shoal.sync.scoring import RECALLED_SCORES, choose_leader, recall_score
 from shoal.sync.traffic import SCORE_BYTES
 
@@ -201,7 +204,7 @@ class AsyncLeaderFollower(AsyncRounds):
             return self._apply_round(exchange)
         if self._downloads:  # The previous snapshot has not been applied yet.
             return ()
-        leaders = rounds.list_leaders(exchange) if has_groups else [leader]
+        leaders = _list_leaders(rounds, exchange) if has_groups else [leader]
         self._round = exchange
         self._downloads = [(rank, statuses[known[rank]]) for rank in leaders]
         return self._continue_round()
@@ -291,7 +294,7 @@ class AsyncLeaderFollower(AsyncRounds):
             self._downloads.clear()
 
     def _apply_round(self, exchange: SnapshotExchange) -> tuple[Event, ...]:
-        events = self.rounds.run_snapshot_round(exchange)
+        events = _run_snapshot_round(self.rounds, exchange)
         if exchange.ranks[0] != 0:  # Every worker counts the leads, and one report is enough.
             return tuple(event for event in events if event.kind != "lock_in")
         # The posts of equal workers are a period apart, and their scores differ by the progress since.
@@ -335,7 +338,7 @@ class AsyncLeaderFollower(AsyncRounds):
         if len(set(self._round.group_of)) > 1:
             # The fetcher reuses these buffers for the next download, which may be another leader's.
             parts = {name: part.clone() for name, part in parts.items()}
-        if (origin := self.rounds.origin) is not None:
+        if (origin := _find_origin(self.rounds)) is not None:
             parts = {**parts, "x": origin[0] + parts["x"].to(origin)}
         self._round.arrived[rank] = parts
         return self._continue_round()
@@ -346,15 +349,48 @@ class AsyncLeaderFollower(AsyncRounds):
 
     def _publish(self) -> str:
         rounds = self.rounds
-        row, origin = rounds.flat.flat.detach(), rounds.origin
+        row, origin = rounds.flat.flat.detach(), _find_origin(rounds)
         parts = {"x": row.to("cpu", copy=True) if origin is None else (row - origin[0]).cpu()}
         auxiliary = rounds.auxiliary.packed(momentum=rounds.sends_momentum)
         parts |= {name: part.to("cpu", copy=True) for name, part in auxiliary.items()}
         self._published += 1
         key = f"{self._name}.{self._published}"
-        wire = "fp32" if origin is None else rounds.wire_name
+        wire = "bf16" if origin is not None and rounds.wire == "bf16" else "fp32"
         self._server.publish(key, parts, keep=_KEPT, wire=wire, shared=True)
         return key
+
+
+def _find_origin(rounds: SyncDriver) -> Tensor | None:
+    """Return the ``[1, d]`` weights that snapshots are sent relative to. Without them, none is rounded."""
+    return getattr(rounds.state, "origin", None)
+
+
+@torch.no_grad()
+def _list_leaders(rounds: SyncDriver, exchange: SnapshotExchange) -> list[int]:
+    """Return the ranks that the next round follows, by running it on one weight."""
+    signals = replace(rounds.score.round_signals(), judge=None)
+    rounds.rule.exchange_round(rounds.state, rounds.flat.x[:, :1].clone(), exchange, signals)
+    return list(exchange.missing)
+
+
+@torch.no_grad()
+def _run_snapshot_round(rounds: SyncDriver, exchange: SnapshotExchange) -> tuple[Event, ...]:
+    """Run a round against downloaded snapshots, without restarting the period."""
+    # The snapshot has fully arrived, so the round can work in place.
+    signals = replace(rounds.score.round_signals(), gives_x=rounds.flat.allows_in_place)
+    outcome = rounds.rule.exchange_round(rounds.state, rounds.flat.x, exchange, signals)
+    aux_state = None
+    for pull in outcome.pulls:
+        momentum, statistics = rounds.auxiliary.part_names(momentum=rounds.sends_momentum)
+        exchange.expect([*momentum, *statistics])
+        before = aux_state or rounds.auxiliary.read()
+        aux_state = apply_policies(rounds.rule, replace(outcome, pulls=(pull,)), before, exchange)
+    is_refused = any(event.kind == "refused" for event in outcome.events)
+    rounds.leader.snapshot = None if is_refused else find_downloaded_leader(rounds, exchange)
+    rounds.leader.has_led_own_round = not exchange.arrived
+    outcome = replace(outcome, state=replace(outcome.state, since=rounds.state.since))
+    rounds.apply_outcome(outcome, aux_state)
+    return outcome.events
 
 
 def _score(status: LeaderStatus) -> float:

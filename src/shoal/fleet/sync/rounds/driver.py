@@ -1,7 +1,4 @@
-"""Apply a sync rule to one worker's model, and track the leader's model.
-
-The worker that writes a checkpoint or serves a joiner may be a bad one. Under a leader rule, it therefore
-hands out the leader's weights and statistics instead of its own.
+"""Apply a sync rule to one replica, which is a worker's or a group's.
 
 Invariant: ``coverage`` changes together with the weights. A step adds its positions, a round takes the
 union, and loading a state, the center or a leader replaces it. A round computes into new tensors and
@@ -11,8 +8,8 @@ applies them only after every peer has confirmed, so a peer that dies during it 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, fields, replace
-from math import inf, isfinite, nan
+from dataclasses import fields, replace
+from math import inf
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
@@ -23,27 +20,30 @@ from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.sync.rounds.choice import RuleChoice
 from shoal.fleet.sync.rounds.collectives import MessageGather
-from shoal.fleet.sync.rounds.exchange import FleetExchange, SnapshotExchange, worker_number
+from shoal.fleet.sync.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights
+from shoal.fleet.sync.rounds.leader import LeaderTracker, record_leader
 from shoal.fleet.sync.rounds.messages import ReplicaReport
 from shoal.fleet.sync.rounds.parameter_server import ParameterServer
 from shoal.fleet.sync.rounds.score import WorkerScore, drop_explained_lock_in
 from shoal.fleet.sync.rounds.totals import RoundTotals
 from shoal.fleet.sync.rounds.transport import BroadcastTransport, LeaderLost
-from shoal.sync.asynchronous import sync_with_server
-from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.base import Event, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.last_round import without_outer_step
 from shoal.sync.leader import Leader
-from shoal.sync.policies import AuxiliaryState, Tensors, apply_policies, merge_statistics
-from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
+from shoal.sync.policies import AuxiliaryState, apply_policies
+from shoal.sync.scoring import finite_rows
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import ON_WEIGHTS_DEVICE, remap_rows
 from shoal.sync.traffic import TrafficLog
-from shoal.sync.wire import Wire, sending_changes
+from shoal.sync.wire import Wire
 
 if TYPE_CHECKING:
     from shoal.fleet.sync.rounds.center_join import CenterJoin
+
+DEFAULT_PERIOD_STEPS = 64
+"""The steps between sync points under a rule that has no rounds."""
 
 _LEADERS_TRIED = 2
 _CENTER_AFTER_PERIODS = 4
@@ -85,18 +85,15 @@ class SyncDriver:
         self._may_reduce = rule.reduces_gradients
         self._warmup_steps = rule.capabilities.warmup_steps
         self.traffic = TrafficLog(nodes={}, is_listed=False)
-        self.leader_snapshot: LeaderSnapshot | None = None
-        """The latest leader's model. If None, snapshots hold this worker's."""
-        self.is_async_leader = False
-        """Whether this worker led its latest asynchronous round."""
-        self._leader_exchange: FleetExchange | None = None
+        self.leader = LeaderTracker()
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None
         """Broadcasts the center at a sync point, when the parameter server is asynchronous."""
         self.auxiliary = auxiliary
         self._world = world
-        self._wire: Wire = wire
+        self.wire: Wire = wire
         self.server_state = ParameterServer()
-        self._state: Any = None
+        self.state: Any = None
+        """The rule's, from the first sync point on."""
         self._last_exchange: Exchange = Stacked(1)
         self._awaits_admission = False
 
@@ -108,12 +105,12 @@ class SyncDriver:
     @property
     def steps(self) -> int:
         """Optimizer steps counted by the rule."""
-        return self._state.steps if self._state is not None else 0
+        return self.state.steps if self.state is not None else 0
 
     @property
     def since(self) -> int:
         """Steps since the last round."""
-        return self._state.since if self._state is not None else 0
+        return self.state.since if self.state is not None else 0
 
     @property
     def default_output(self) -> Literal["leader", "mean", "near", "center", "own"]:
@@ -141,12 +138,12 @@ class SyncDriver:
     @property
     def has_shared_state(self) -> bool:
         """Whether a worker that misses a round keeps a center or reference that differs from its peers'."""
-        return self.rule.center_at == "state" or (self.averages and self._wire != "full")
+        return self.rule.center_at == "state" or (self.averages and self.wire != "full")
 
     @property
     def is_due(self) -> bool:
         """Whether a round is due."""
-        return self._state is not None and self.rule.is_due(self._state)
+        return self.state is not None and self.rule.is_due(self.state)
 
     @property
     def verifies(self) -> bool:
@@ -156,7 +153,7 @@ class SyncDriver:
     @property
     def reduces(self) -> bool:
         """Whether the rule exchanges gradients in the next step."""
-        if not self._may_reduce or self._state is None:
+        if not self._may_reduce or self.state is None:
             return False
         return (
             self.rule.period is None
@@ -165,40 +162,30 @@ class SyncDriver:
         )
 
     @property
-    def steps_to_round(self) -> int | None:
-        """Steps until the next exchange, or None if there will be none."""
-        period = self.rule.period
-        if self.reduces:
-            return 1
-        if period is None:
-            return None
-        state = self._state
-        steps = 0
-        while steps < period and not self.rule.is_due(state):
-            state = self.rule.observe(state, Signals())
-            steps = steps + 1
-        return max(1, steps)
+    def can_run_early(self) -> bool:
+        """Whether the rule has rounds that do not depend on all members being at the same step."""
+        return self.rule.period is not None and not self.rule.needs_lockstep
 
     @torch.no_grad()
     def before_step(self) -> None:
         """Move the weights to where the rule takes the next gradient."""
-        if self._state is not None:
-            x, self._state = self.rule.before_step(self._state, self.flat.x)
+        if self.state is not None:
+            x, self.state = self.rule.before_step(self.state, self.flat.x)
             self.flat.write(x)
 
     def observe(self, *, lr: float, loss: float, samples: int) -> None:
         """Count one optimizer step, which may have had no samples."""
         signals = self.score.observe(lr=lr, loss=loss, samples=samples)
-        self._state = self.rule.observe(self._state, signals)
+        self.state = self.rule.observe(self.state, signals)
 
     @torch.no_grad()
     def rest(self) -> None:
         """Finish a step that has no round."""
-        outcome = self.rule.rest(self._state, self.flat.x, self._last_exchange)
-        self._apply_outcome(outcome, self._apply_policies(outcome, self._last_exchange))
+        outcome = self.rule.rest(self.state, self.flat.x, self._last_exchange)
+        self.apply_outcome(outcome, self.follow_pulls(outcome, self._last_exchange))
         if self.rule.period is None:
             # Without rounds, the snapshot would never be refreshed.
-            self.leader_snapshot = None
+            self.leader.snapshot = None
 
     @torch.no_grad()
     def add_parameters(self, indices: Iterable[int]) -> None:
@@ -224,17 +211,17 @@ class SyncDriver:
             return wide
 
         fresh = self.rule.init(flat.x, Stacked(1), flat.layout)
-        for entry in fields(self._state):
-            value = getattr(self._state, entry.name)
+        for entry in fields(self.state):
+            value = getattr(self.state, entry.name)
             initial = getattr(fresh, entry.name)
             if isinstance(value, Tensor) and value.shape[1:] == (sum(sizes),):
                 initial = flat.x if initial is None else initial  # an earlier copy of the weights
                 if initial.shape != value.shape:
-                    self._state = replace(self._state, **{entry.name: widen(value, initial)})
+                    self.state = replace(self.state, **{entry.name: widen(value, initial)})
         if self.server_state.value is not None:
             self.server_state.value = widen(self.server_state.value, flat.x)
-        if (leader := self.leader_snapshot) is not None:
-            self.leader_snapshot = replace(leader, row=widen(leader.row, flat.flat))
+        if (leader := self.leader.snapshot) is not None:
+            self.leader.snapshot = replace(leader, row=widen(leader.row, flat.flat))
         slow = [(name.partition("."), v) for name, v in self.auxiliary.state_dict().items()]
         self.auxiliary.load_state_dict({f"{places[int(n)]}.{key}": v for (n, _, key), v in slow})
 
@@ -244,12 +231,12 @@ class SyncDriver:
     def report(self, *, has_ended: bool = False, ends_run: bool = False) -> ReplicaReport:
         """Score this replica and describe it for a sync point."""
         early = self.early
-        is_sent = early and self._state and early.holds(self.rule.next_messages(self._state))
+        is_sent = early and self.state and early.holds(self.rule.next_messages(self.state))
         return ReplicaReport(
             coverage=self.coverage,
             prepared=self.prepared,
             early=early.key if early and is_sent else "",
-            score=self.score.report(self._state, shards=self.shards),
+            score=self.score.report(self.state, shards=self.shards),
             noise=self.score.noise if self.rule.capabilities.follows_leader else None,
             since=self.since,
             choice=self.choice.encode(),
@@ -273,7 +260,7 @@ class SyncDriver:
             transport=self.transport,
             server_state=self.server_state,
             joiners=joiners,
-            wire=self._wire,
+            wire=self.wire,
             traffic=self.traffic,
             key=key,
             groups=self.rule.capabilities.groups,
@@ -298,14 +285,14 @@ class SyncDriver:
         # A copy of a worker would push that worker's updates again. It must restart from the server
         # even if a failure has cut short the sync point at which it was a joiner.
         is_new |= self._awaits_admission and self.rule.center_at == "server"
-        if self._state is None:
-            self._state = self.rule.init(self.flat.x, exchange, self.flat.layout)
+        if self.state is None:
+            self.state = self.rule.init(self.flat.x, exchange, self.flat.layout)
             exchange.confirm()
             exchange.commit()
         elif joiners or is_new:
             exchange.is_admitting = True
             before = self.flat.x
-            x, self._state = self.rule.welcome(self._state, before, [0] * is_new, exchange)
+            x, self.state = self.rule.welcome(self.state, before, [0] * is_new, exchange)
             if is_new and x is not before and self.rule.center_at == "server":
                 self.coverage = self.server_state.coverage
             self.flat.write(x)
@@ -345,16 +332,16 @@ class SyncDriver:
             )
         exchange.commit()
         self._merge_coverage(exchange)
-        _record_leader(self, outcome, exchange)
-        self._apply_outcome(outcome, aux_state)
+        record_leader(self, outcome, exchange)
+        self.apply_outcome(outcome, aux_state)
         self.totals.count += outcome.is_round
         if self.center_join is not None and is_last:  # A joiner would replay it with an outer step.
             self.center_join.withdraw()
         elif self.center_join is not None and exchange.gathered is not None:
-            self.center_join.publish(self._state, exchange.gathered, self.list_merged(exchange))
+            self.center_join.publish(self.state, exchange.gathered, self.list_merged(exchange))
         if self.rule.capabilities.overlaps:
             self.prepared = self.coverage
-            self.early = exchange.send_early(self.rule.next_messages(self._state))
+            self.early = exchange.send_early(self.rule.next_messages(self.state))
         steps = {self.number(name): report.since for name, report in exchange.reports.items()}
         noise = {self.number(name): report.noise for name, report in exchange.reports.items()}
         return drop_explained_lock_in(outcome.events, steps, noise, shards=self.shards)
@@ -382,21 +369,11 @@ class SyncDriver:
         """Exchange ``[1, d]`` gradients through the rule."""
         counts = torch.tensor([float(samples)], dtype=torch.float64)
         signals = replace(self.score.signals, counts=counts)
-        reduced, state = self.rule.reduce_gradients(self._state, gradients, exchange, signals)
+        reduced, state = self.rule.reduce_gradients(self.state, gradients, exchange, signals)
         exchange.confirm()
-        if state is not self._state and bool(finite_rows(reduced).all()):  # fp16 may overflow
-            self._state = state
+        if state is not self.state and bool(finite_rows(reduced).all()):  # fp16 may overflow
+            self.state = state
         return reduced
-
-    @property
-    def wire_name(self) -> str:
-        """The wire format as the weight server names it."""
-        return "bf16" if self._wire == "bf16" else "fp32"
-
-    @property
-    def origin(self) -> Tensor | None:
-        """The ``[1, d]`` weights that snapshots are sent relative to. Without them, they are not rounded."""
-        return getattr(self._state, "origin", None)
 
     @property
     def sends_momentum(self) -> bool:
@@ -405,81 +382,26 @@ class SyncDriver:
 
     def reset_period(self) -> None:
         """Restart the count of steps until the next round."""
-        self._state = replace(self._state, since=0)
-
-    @torch.no_grad()
-    def list_leaders(self, exchange: SnapshotExchange) -> list[int]:
-        """Return the ranks that the next asynchronous round follows, by running it on one weight."""
-        signals = replace(self.score.round_signals(), judge=None)
-        self.rule.exchange_round(self._state, self.flat.x[:, :1].clone(), exchange, signals)
-        return list(exchange.missing)
-
-    @torch.no_grad()
-    def run_snapshot_round(self, exchange: SnapshotExchange) -> tuple[Event, ...]:
-        """Run an asynchronous round against downloaded snapshots, without restarting the period."""
-        # The snapshot has fully arrived, so the round can work in place.
-        signals = replace(self.score.round_signals(), gives_x=self.flat.allows_in_place)
-        outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
-        aux_state = None
-        for pull in outcome.pulls:
-            momentum, statistics = self.auxiliary.part_names(momentum=self.sends_momentum)
-            exchange.expect([*momentum, *statistics])
-            before = aux_state or self.auxiliary.read()
-            aux_state = apply_policies(self.rule, replace(outcome, pulls=(pull,)), before, exchange)
-        is_refused = any(event.kind == "refused" for event in outcome.events)
-        self.leader_snapshot = None if is_refused else _downloaded_leader(self, exchange)
-        self.is_async_leader = not exchange.arrived
-        since = self._state.since
-        outcome = replace(outcome, state=replace(outcome.state, since=since))
-        self._apply_outcome(outcome, aux_state)
-        return outcome.events
-
-    @torch.no_grad()
-    def run_server_round(self, exchange: Exchange) -> tuple[Event, ...]:
-        """Run an asynchronous round with the parameter server. A failed round changes nothing."""
-        outcome = sync_with_server(
-            self.rule, self._state, self.flat.x, exchange, self.score.signals
-        )
-        self._apply_outcome(outcome, self._apply_policies(outcome, exchange))
-        return outcome.events
-
-    def center(self, exchange: FleetExchange) -> Tensor:
-        """Return the rule's ``[1, d]`` center variable. This is a collective call."""
-        if self.rule.center_at == "server":
-            return (self.server_variable or FleetExchange.server_variable)(exchange)
-        return self.local_center
+        self.state = replace(self.state, since=0)
 
     @property
     def local_center(self) -> Tensor:
         """The center of a rule whose state holds it."""
-        center = self.rule.center(self._state)
+        center = self.rule.center(self.state)
         assert center is not None, "the rule says that its state has one"
         return center
-
-    def leader_from(self, exchange: FleetExchange) -> LeaderSnapshot | None:
-        """Return the leader snapshot if it was taken during this exchange."""
-        return self.leader_snapshot if self._leader_exchange is exchange else None
-
-    def set_leader(self, leader_snapshot: LeaderSnapshot | None, exchange: FleetExchange) -> None:
-        """Keep the leader snapshot, if checkpoints hold the leader and there are several workers."""
-        self.leader_snapshot = None
-        self._leader_exchange = exchange
-        if leader_snapshot and self.keeps_leader and exchange.workers > 1:
-            # This replica may have moved toward the leader, even if the sync point fails later.
-            self.coverage |= exchange.coverage
-            self.leader_snapshot = replace(leader_snapshot, coverage=self.coverage)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for checkpoints and joiners, without per-worker values such as losses."""
         state = None
-        if self._state is not None:
-            state = self.rule.state_dict(remap_rows(self._state, [0], joined=[0]))
+        if self.state is not None:
+            state = self.rule.state_dict(remap_rows(self.state, [0], joined=[0]))
         return {
             **self._describe(),
             "choice": self.choice.state_dict(),
             "totals": self.totals.state_dict(),
             "state": state,
-            "coverage": (self.leader_snapshot or self).coverage.encode(),
+            "coverage": (self.leader.snapshot or self).coverage.encode(),
             "server": self.server_state.state_dict(),
             "unfrozen": self.flat.unfrozen,
             "slow": self.auxiliary.state_dict(),
@@ -487,7 +409,7 @@ class SyncDriver:
 
     def _describe(self) -> dict[str, Any]:
         """Return what must be the same in every worker's state."""
-        return {"rule": self.rule.name, "settings": self.rule.settings(), "wire": self._wire}
+        return {"rule": self.rule.name, "settings": self.rule.settings(), "wire": self.wire}
 
     def take_settings(self, values: Mapping[str, Any]) -> None:
         """Take the settings that a state has chosen. Raise UsageError if any others differ."""
@@ -509,14 +431,14 @@ class SyncDriver:
             self.flat.select(indices)
         if self.center_join is not None:
             self.center_join.withdraw()
-        self.leader_snapshot = None
+        self.leader.snapshot = None
         self.coverage = Coverage.decode(values["coverage"])
         self.dropped = self.prepared = EMPTY
         self._awaits_admission = True
-        self._state = None
+        self.state = None
         if values["state"] is not None:
             state = self.rule.load_state_dict(values["state"])
-            self._state = remap_rows(state, [0], joined=[0])
+            self.state = remap_rows(state, [0], joined=[0])
         self.server_state.load_state_dict(values["server"])
         self.auxiliary.load_state_dict(values["slow"])
         self._move_to_device()
@@ -524,18 +446,14 @@ class SyncDriver:
 
     def read_row_state(self) -> dict[str, Tensor]:
         """Return what the rule keeps for this replica alone, which :meth:`state_dict` may leave out."""
-        names = (entry.name for entry in fields(self._state) if "rows" in entry.metadata)
-        return {name: value for name in names if (value := getattr(self._state, name)) is not None}
+        names = (entry.name for entry in fields(self.state) if "rows" in entry.metadata)
+        return {name: value for name in names if (value := getattr(self.state, name)) is not None}
 
     def load_row_state(self, values: Mapping[str, Tensor]) -> None:
         """After :meth:`load_state_dict`, continue as that replica and not as a joiner."""
-        self._state = replace(self._state, **values)
+        self.state = replace(self.state, **values)
         self._move_to_device()
         self._awaits_admission = False
-
-    def own_score(self) -> float:
-        """Return this worker's score for choosing the output model."""
-        return self.score.for_output_model(shards=self.shards)
 
     def _move_to_device(self) -> None:
         """Move loaded tensors from the CPU to the weights' device where needed."""
@@ -543,17 +461,17 @@ class SyncDriver:
         size = self.flat.flat.numel()
         if self.server_state.value is not None:
             self.server_state.value = self.server_state.value.to(device)
-        if self._state is not None and device.type != "cpu":
+        if self.state is not None and device.type != "cpu":
             moved = {
                 entry.name: value.to(device)
-                for entry in fields(self._state)
-                if isinstance(value := getattr(self._state, entry.name), Tensor)
+                for entry in fields(self.state)
+                if isinstance(value := getattr(self.state, entry.name), Tensor)
                 and (
                     ON_WEIGHTS_DEVICE.items() <= entry.metadata.items()
                     or value.shape[1:] == (size,)
                 )
             }
-            self._state = replace(self._state, **moved)
+            self.state = replace(self.state, **moved)
 
     def _can_overwrite_weights(self, exchange: FleetExchange) -> bool:
         """A round may work in place only if nothing can fail after the leader's weights arrive."""
@@ -571,163 +489,28 @@ class SyncDriver:
         """
         while True:
             try:
-                outcome = rule.exchange_round(self._state, self.flat.x, exchange, signals)
-                return outcome, self._apply_policies(outcome, exchange)
+                outcome = rule.exchange_round(self.state, self.flat.x, exchange, signals)
+                return outcome, self.follow_pulls(outcome, exchange)
             except LeaderLost as error:
                 if self.verifies or self.rule.center_at == "state":
                     # Votes and means need all workers, so the whole sync point must be retried.
                     raise
                 exchange.lost.add(error.rank)
                 if len(exchange.lost) >= min(_LEADERS_TRIED, exchange.workers - 1):
-                    state = replace(self._state, since=0)
+                    state = replace(self.state, since=0)
                     event = Event(kind="lost_round", step=self.steps)
                     return Outcome(x=self.flat.x, state=state, events=(event,)), None
 
-    def _apply_policies(self, outcome: Outcome[Any], exchange: Exchange) -> AuxiliaryState | None:
+    def follow_pulls(self, outcome: Outcome[Any], exchange: Exchange) -> AuxiliaryState | None:
+        """Return the momentum and statistics that follow an outcome's pulls, if it has any."""
         if not outcome.pulls:
             return None
         return apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
 
-    def _apply_outcome(self, outcome: Outcome[Any], aux_state: AuxiliaryState | None) -> None:
+    def apply_outcome(self, outcome: Outcome[Any], aux_state: AuxiliaryState | None) -> None:
+        """Change the replica. Nothing may fail after this."""
         self.flat.write(outcome.x)
         self.score.weights_changed()
-        self._state = outcome.state
+        self.state = outcome.state
         if aux_state is not None:
             self.auxiliary.take(aux_state)
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class LeaderSnapshot:
-    """A read-only copy of the leader's model.
-
-    Attributes:
-        worker: The leader's worker number.
-        is_own: Whether this worker is the leader.
-        row: ``[d]`` weights.
-        statistics: Buffers by name, or None if they have not been broadcast.
-        coverage: The positions that the workers had reported when it was taken.
-    """
-
-    worker: int
-    is_own: bool
-    row: Tensor
-    statistics: Mapping[str, Tensor] | None = None
-    coverage: Coverage = EMPTY
-
-    def auxiliary_state(self, own: AuxiliaryState) -> AuxiliaryState:
-        """Return the auxiliary state for these weights. A follower's momentum is zeroed."""
-        statistics = own.statistics if self.statistics is None else self.statistics
-        momentum = own.momentum
-        if not self.is_own:
-            momentum = {name: torch.zeros_like(buffer) for name, buffer in momentum.items()}
-        return replace(own, momentum=momentum, statistics=statistics)
-
-
-@torch.no_grad()
-def broadcast_leader(rounds: SyncDriver, exchange: FleetExchange, *, step: int) -> LeaderSnapshot:
-    """Choose the leader and broadcast whatever workers lack of its model. This is a collective call.
-
-    With ``verify``, a leader that most followers reject is skipped.
-
-    Raises:
-        DivergedError: No worker has a finite score and finite weights.
-        ExchangeFailed: A peer failed.
-    """
-    found = rounds.leader_from(exchange)
-    with sending_changes(exchange, None):
-        if not _is_common(found, exchange) or found is None:
-            found = _elect_and_broadcast(rounds, exchange, step=step)
-        if found.statistics is None:
-            own = rounds.auxiliary.read().statistics
-            rank = exchange.members.index(found.worker)
-            found = replace(found, statistics=broadcast_statistics(own, rank, exchange))
-    rounds.set_leader(found, exchange)
-    return rounds.leader_snapshot or found
-
-
-def broadcast_statistics(own: Tensors, rank: int, exchange: Exchange) -> Tensors:
-    """Return the statistics and buffers of ``rank``, given this worker's."""
-    pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=(rank,) * exchange.workers)
-    return merge_statistics("leader", own, pull, exchange)
-
-
-@torch.no_grad()
-def load_leader(rounds: SyncDriver, leader_snapshot: LeaderSnapshot) -> None:
-    """Replace this worker's model with the leader's, with zero momentum."""
-    rounds.flat.write(leader_snapshot.row.unsqueeze(0))
-    rounds.coverage = leader_snapshot.coverage
-    rounds.auxiliary.take(leader_snapshot.auxiliary_state(rounds.auxiliary.read()))
-
-
-def _record_leader(rounds: SyncDriver, outcome: Outcome[Any], exchange: FleetExchange) -> None:
-    """Keep the leader's weights after a round, if this worker received and accepted them."""
-    if exchange.workers == 1:
-        rounds.set_leader(None, exchange)
-    if (worker := outcome.leader) is None:
-        return
-    is_own = worker == exchange.members[exchange.ranks[0]]
-    row = None if outcome.is_leader_refused else exchange.received.get(worker)
-    exchange.received.clear()
-    if (center := rounds.rule.center(outcome.state)) is not None:
-        row = center[0]
-    elif is_own and row is None:
-        row = _published_row(rounds)
-    leader_snapshot = None if row is None else LeaderSnapshot(worker=worker, is_own=is_own, row=row)
-    rounds.set_leader(leader_snapshot, exchange)
-
-
-def _published_row(rounds: SyncDriver) -> Tensor:
-    held = rounds.transport.passed
-    own = rounds.flat.flat
-    return own.clone() if held is None or held.dtype != own.dtype else held.to(own)
-
-
-def _is_common(found: LeaderSnapshot | None, exchange: FleetExchange) -> bool:
-    """Return whether all workers hold a snapshot of the same leader."""
-    reported = [inf, inf] if found is None else [float(found.worker), -float(found.worker)]
-    seen = exchange.largest(torch.tensor([reported], dtype=torch.float64))[0].tolist()
-    return seen[0] == -seen[1]
-
-
-def _elect_and_broadcast(
-    rounds: SyncDriver, exchange: FleetExchange, *, step: int
-) -> LeaderSnapshot:
-    scores = exchange.scores([rounds.own_score()])
-    refused: list[tuple[int, LeaderSnapshot]] = []
-    while not refused or any(map(isfinite, scores)):
-        rank = choose_leader(scores, step=step)
-        row = exchange.from_workers(rounds.flat.x, (rank,) * exchange.workers)[0]
-        is_own = rank == exchange.ranks[0]
-        row = _published_row(rounds) if is_own else row
-        found = LeaderSnapshot(worker=exchange.members[rank], is_own=is_own, row=row)
-        refusals = _count_rejections(rounds, exchange, row, rank) if rounds.verifies else 0
-        if 2 * refusals <= exchange.workers - 1:
-            return found
-        refused.append((refusals, found))
-        scores[rank] = nan
-    return min(refused, key=lambda one: one[0])[1]
-
-
-def _count_rejections(rounds: SyncDriver, exchange: FleetExchange, row: Tensor, rank: int) -> int:
-    assert rounds.score.probe is not None
-    refuses = False
-    if rank != exchange.ranks[0]:
-        judged = rounds.score.probe.judge(torch.stack([row, rounds.flat.x[0]]))
-        refuses = not accepts_leader(*judged)
-    share = exchange.mean(torch.tensor([[float(refuses)]]))
-    return round(float(share) * exchange.workers)
-
-
-def _downloaded_leader(rounds: SyncDriver, exchange: SnapshotExchange) -> LeaderSnapshot | None:
-    """Return the best downloaded snapshot, or None if this worker leads."""
-    if (rank := exchange.leader) is None:
-        return None
-    _, statistics = rounds.auxiliary.part_names(momentum=False)
-    exchange.expect(statistics)
-    return LeaderSnapshot(
-        worker=exchange.members[rank],
-        is_own=False,
-        row=exchange.arrived[rank]["x"].to(rounds.flat.flat),
-        coverage=rounds.coverage,
-        statistics=broadcast_statistics(rounds.auxiliary.read().statistics, rank, exchange),
-    )

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
+from shoal.distributed.base import World
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.sync.rounds.driver import SyncDriver
+from shoal.fleet.sync.rounds.exchange import FleetExchange
 from shoal.sync.base import Event
 from shoal.sync.pulling import scalings_of
 from shoal.sync.traffic import LinkClass
@@ -43,6 +45,68 @@ class ExclusionWatch:
                     )
 
 
+class RoundLog:
+    """Logs the rounds of one member, which is a worker or a group, as ``unit`` says."""
+
+    def __init__(
+        self, recorder: RunRecorder, rounds: SyncDriver, world: World, *, unit: str
+    ) -> None:
+        self._recorder = recorder
+        self._rounds = rounds
+        self._unit = unit
+        self._meter = SocketMeter(world, rounds)
+        self._exclusions = ExclusionWatch()
+        self._members = 0
+
+    def log_members(self, members: int, step: int, *, is_primary: bool) -> None:
+        """Log what the rule reduces to, whenever only one member remains."""
+        has_changed = members != self._members
+        self._members = members
+        rule = self._rounds.rule
+        if has_changed and is_primary and (event := rule.degenerates(members, step)) is not None:
+            text = f"{type(rule).__name__} with one {self._unit} is {rule.alone}"
+            self._recorder.notify(event_row(event, {}), text)
+
+    def log_pull(self, *, lr: float, step: int) -> None:
+        """Log each of the rule's pulls as a fraction and a penalty weight."""
+        for name, scalings in scalings_of(self._rounds.rule, lr).items():
+            row = {"kind": "pull", "step": step, "of": name, **asdict(scalings), "lr": lr}
+            whose = "global " if name == "global_pull" else ""
+            self._recorder.notify(row, f"{whose}{scalings} at lr {lr:g}")
+
+    def log_round(
+        self, events: tuple[Event, ...], exchange: FleetExchange, *, payload: Mapping[Any, int]
+    ) -> None:
+        """Log a round between workers."""
+        names = dict(zip(exchange.members, exchange.reports, strict=True))
+        is_primary = exchange.ranks[0] == 0
+        if is_primary:
+            self._exclusions.observe(events, names)
+        self.log_rows([event_row(event, names) for event in events], payload, is_primary=is_primary)
+
+    def log_rows(
+        self, rows: Iterable[dict[str, Any]], payload: Mapping[Any, int], *, is_primary: bool
+    ) -> None:
+        """Log a round's rows, and count its sockets' bytes before a change of members closes them."""
+        self._meter.look()
+        for row in _select_rows(rows, payload, is_primary=is_primary):
+            self._recorder.event(row)
+
+    def log_totals(self, *, step: int, trigger: str) -> None:
+        """Log the totals, with this worker's socket bytes."""
+        phases = sorted(self._recorder.seconds_by_phase.items())
+        self._recorder.event(
+            {
+                "kind": "rounds",
+                "step": step,
+                "trigger": trigger,
+                **describe_totals(self._rounds),
+                "socket_sent_bytes": self._meter.look().total,
+                "seconds_by_phase": {name: round(spent, 4) for name, spent in phases},
+            }
+        )
+
+
 def list_round_rows(
     events: tuple[Event, ...],
     names: dict[int, str],
@@ -50,45 +114,27 @@ def list_round_rows(
     payload: Mapping[LinkClass, int],
     is_primary: bool,
 ) -> Iterator[dict[str, Any]]:
-    """Yield the log's rows for a round's events. Only the primary has those that all workers share."""
-    for event in events:
-        if event.kind in ("round", "lock_in") and not is_primary:
+    """Yield the log's rows for a round's events."""
+    rows = (event_row(event, names) for event in events)
+    return _select_rows(rows, payload, is_primary=is_primary)
+
+
+def list_own_rows(events: tuple[Event, ...], names: dict[int, str]) -> list[dict[str, Any]]:
+    """Return the rows of a background round, which its member has run alone."""
+    return [event_row(event, names) | {"own": True} for event in events]
+
+
+def _select_rows(
+    rows: Iterable[dict[str, Any]], payload: Mapping[Any, int], *, is_primary: bool
+) -> Iterator[dict[str, Any]]:
+    """Add the round's payload. Only the primary has the rows that all members share."""
+    for row in rows:
+        is_shared = row["kind"] in ("round", "lock_in") and not row.get("own")
+        if is_shared and not is_primary:
             continue
-        row = event_row(event, names)
-        if event.kind == "round":
-            row |= {"payload_bytes": sum(payload.values()), "payload_by_link": dict(payload)}
+        if row["kind"] == "round":
+            row = row | {"payload_bytes": sum(payload.values()), "payload_by_link": dict(payload)}
         yield row
-
-
-def log_round(
-    recorder: RunRecorder,
-    events: tuple[Event, ...],
-    names: dict[int, str],
-    *,
-    payload: Mapping[LinkClass, int],
-    is_primary: bool,
-) -> None:
-    for row in list_round_rows(events, names, payload=payload, is_primary=is_primary):
-        recorder.event(row)
-
-
-def log_degenerate(
-    recorder: RunRecorder, rounds: SyncDriver, workers: int, step: int, *, unit: str = "worker"
-) -> None:
-    """Log what the rule reduces to if only one worker or group remains."""
-    rule = rounds.rule
-    event = rule.degenerates(workers, step)
-    if event is not None:
-        row = event_row(event, {})
-        recorder.notify(row, f"{type(rule).__name__} with one {unit} is {rule.alone}")
-
-
-def log_pull(recorder: RunRecorder, rounds: SyncDriver, *, lr: float, step: int) -> None:
-    """Log each of the rule's pulls as a fraction and a penalty weight."""
-    for name, scalings in scalings_of(rounds.rule, lr).items():
-        row = {"kind": "pull", "step": step, "of": name, **asdict(scalings), "lr": lr}
-        whose = "global " if name == "global_pull" else ""
-        recorder.notify(row, f"{whose}{scalings} at lr {lr:g}")
 
 
 def describe_totals(rounds: SyncDriver) -> dict[str, Any]:
@@ -107,24 +153,6 @@ def describe_totals(rounds: SyncDriver) -> dict[str, Any]:
         "weights_received_bytes": rounds.transport.received_bytes,
         "weights_shared_bytes": rounds.transport.shared_bytes,
     }
-
-
-def log_totals(
-    recorder: RunRecorder, rounds: SyncDriver, meter: SocketMeter, *, step: int, trigger: str
-) -> None:
-    """Log the totals, with this worker's socket bytes."""
-    recorder.event(
-        {
-            "kind": "rounds",
-            "step": step,
-            "trigger": trigger,
-            **describe_totals(rounds),
-            "socket_sent_bytes": meter.look().total,
-            "seconds_by_phase": {
-                name: round(spent, 4) for name, spent in sorted(recorder.seconds_by_phase.items())
-            },
-        }
-    )
 
 
 def event_row(event: Event, names: dict[int, str]) -> dict[str, object]:

@@ -228,6 +228,23 @@ class Quorum:
         """Whether rank 0 wants to write a checkpoint."""
         return self.reports[self.membership.names[0]].checkpoint_due
 
+    @property
+    def reduces(self) -> bool:
+        """Whether a member has come from the middle of a step, with gradients."""
+        return any(one.reduces for one in self.known.values())
+
+    @property
+    def is_step_cancelled(self) -> bool:
+        """Whether a worker with a lease came to stop or to leave instead of bringing gradients."""
+        return any(one.stop or one.is_leaving for one in self.known.values())
+
+    @property
+    def is_in_lockstep(self) -> bool:
+        """Whether every member came from inside the same step."""
+        changed = self.joiners or self.sync_point.leaving
+        same_step = len({one.step for one in self.known.values()}) == 1
+        return not changed and same_step and all(one.in_step for one in self.known.values())
+
     def check(self, *, step: int) -> None:
         """Raise UsageError if workers with the same state made different calls or read different data."""
         calls = {one.kind: name for name, one in self.known.items() if one.kind != "open"}

@@ -16,14 +16,10 @@ from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
-from shoal.fleet.sync.rounds.driver import (
-    SyncDriver,
-    broadcast_leader,
-    broadcast_statistics,
-    load_leader,
-)
+from shoal.fleet.sync.rounds.driver import SyncDriver
 from shoal.fleet.sync.rounds.exchange import FleetExchange
 from shoal.fleet.sync.rounds.flat import copy_for_evaluation, put_statistics
+from shoal.fleet.sync.rounds.leader import broadcast_leader, broadcast_statistics, load_leader
 from shoal.fleet.sync.rounds.messages import Quorum
 from shoal.sync.base import Pull, SyncRule
 from shoal.sync.output_models import estimate_margin, select_near, weigh_finite, weigh_ranks
@@ -93,7 +89,7 @@ class LocalModelSelector:
     def latest(self, which: Which) -> nn.Module:
         """Return the latest round's leader or center if it is wanted and known, or else this worker's model."""
         rounds = self._rounds
-        leader = self._rounds.leader_snapshot
+        leader = self._rounds.leader.snapshot
         if rounds.keeps_leader and which == rounds.default_output and which in ("mean", "near"):
             # A user who has named no output model gets the best one that is available.
             if leader is not None and not rounds.choice.has_chosen("output"):
@@ -130,7 +126,9 @@ class LocalModelSelector:
 
     def _tracks(self, which: Which) -> bool:
         rounds = self._rounds
-        return which == "leader" and (rounds.leader_snapshot is not None or rounds.is_async_leader)
+        return which == "leader" and (
+            rounds.leader.snapshot is not None or rounds.leader.has_led_own_round
+        )
 
 
 def list_outputs(rule: SyncRule[Any]) -> tuple[Which, ...]:
@@ -163,7 +161,7 @@ def exchange_output(
         own = rounds.auxiliary.read().statistics
         pooled, first = own, 0
         if which == "center":
-            row = rounds.center(exchange)
+            row = _exchange_center(rounds, exchange)
         else:
             row, near = _average_workers(which, rounds, exchange, step)
             if near is not None:
@@ -194,12 +192,20 @@ def build_output_model(
     return OutputModel(which=which, step=step, model=model)
 
 
+def _exchange_center(rounds: SyncDriver, exchange: FleetExchange) -> Tensor:
+    """Return the rule's ``[1, d]`` center variable. This is a collective call."""
+    if rounds.rule.center_at == "server":
+        return (rounds.server_variable or FleetExchange.server_variable)(exchange)
+    return rounds.local_center
+
+
 def _average_workers(
     which: Which, rounds: SyncDriver, exchange: FleetExchange, step: int
 ) -> tuple[Tensor, tuple[int, ...] | None]:
     """Return the ``"mean"`` weights, or the ``"near"`` ones with their ranks."""
     x = rounds.flat.x
-    scores = exchange.scores(mark_nonfinite([rounds.own_score()], finite_rows(x)))
+    own_score = rounds.score.for_output_model(shards=rounds.shards)
+    scores = exchange.scores(mark_nonfinite([own_score], finite_rows(x)))
     leader = choose_leader(scores, step=step)
     if which == "mean":
         return _average_in_blocks(x, weigh_finite(x, scores, exchange), exchange), None

@@ -31,6 +31,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+import torch
 from torch import Tensor
 
 from shoal.data.coverage import EMPTY, Coverage
@@ -49,7 +50,7 @@ from shoal.fleet.sync.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.sync.rounds.messages import Message, ServerReport
 from shoal.fleet.sync.rounds.parameter_server import ParameterServer
 from shoal.fleet.sync.rounds.transport import HttpTransport
-from shoal.sync.asynchronous import AsyncExchange
+from shoal.sync.asynchronous import AsyncExchange, sync_with_server
 from shoal.sync.base import Event
 from shoal.sync.scoring import finite_rows
 
@@ -373,7 +374,7 @@ class ParameterServerClient(AsyncRounds):
             raise ServerLost("another worker has become the primary")
         try:
             with self._connect_to_primary():
-                events = self._rounds.run_server_round(self._pending_exchange)
+                events = self._apply_rule(self._pending_exchange)
         except (TransferError, PrimaryChanged) as error:
             raise ServerLost(str(error)) from error
         self._pending_exchange = None
@@ -384,6 +385,15 @@ class ParameterServerClient(AsyncRounds):
         self._last.is_rejected = False
         rounds.coverage |= self._last.pulled
         return events
+
+    @torch.no_grad()
+    def _apply_rule(self, exchange: ParameterServerExchange) -> tuple[Event, ...]:
+        """A round that fails changes nothing."""
+        rounds = self._rounds
+        signals = rounds.score.signals
+        outcome = sync_with_server(rounds.rule, rounds.state, rounds.flat.x, exchange, signals)
+        rounds.apply_outcome(outcome, rounds.follow_pulls(outcome, exchange))
+        return outcome.events
 
     def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Push any steps since the last round, so that joiners and checkpoints include them."""
@@ -401,9 +411,8 @@ class ParameterServerClient(AsyncRounds):
             yield
             return
         failover = self._failover
-        with self._connect(
-            failover.primary, failover.address, wire=self._rounds.wire_name
-        ) as connection:
+        wire = "bf16" if self._rounds.wire == "bf16" else "fp32"
+        with self._connect(failover.primary, failover.address, wire=wire) as connection:
             self._connection = connection
             yield
 

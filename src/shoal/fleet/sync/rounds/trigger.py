@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.fleet.sync.rounds.driver import SyncDriver
+from shoal.sync.base import Signals
 
 DISTANT_SECONDS = 1.0
 """A stop or a leave cuts a period short once it has lasted this long. Shorter ones end in their round."""
@@ -30,8 +31,18 @@ class FixedTrigger:
         self._is_listening = False
 
     def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
-        """Return the steps to lease: up to the next round, or ``otherwise`` if the rule has none."""
-        return rounds.steps_to_round or otherwise
+        """Return the steps to lease: up to the next exchange, or ``otherwise`` if the rule has none."""
+        period = rounds.rule.period
+        if rounds.reduces:
+            return 1
+        if period is None:
+            return otherwise
+        state = rounds.state
+        steps = 0
+        while steps < period and not rounds.rule.is_due(state):
+            state = rounds.rule.observe(state, Signals())
+            steps += 1
+        return max(1, steps)
 
     def begin(self, rounds: SyncDriver, key: str, since: Mapping[str, int]) -> None:
         """Start the period ``key``, given each staying worker's steps since the last round.

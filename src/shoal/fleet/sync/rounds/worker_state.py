@@ -32,17 +32,17 @@ class RoundWorkerState(WorkerState):
             if all(keys):  # A module's own state_dict may hide a parameter.
                 driver = tree["extra"][STATE_KEY]["rounds"]
                 join.omit_from(tree, driver, keys, self.executor.optimizer)
-        if rounds.leader_snapshot is None:
+        if rounds.leader.snapshot is None:
             return tree
         weights = SnapshotWeights(tree, model, rounds.flat, unknown=False)
         # Clone, because asynchronous downloads reuse the leader's buffer.
-        weights.write(rounds.leader_snapshot.row.clone().unsqueeze(0))
+        weights.write(rounds.leader.snapshot.row.clone().unsqueeze(0))
         weights.store()
         executor = self.executor
         auxiliary = SnapshotAuxiliaryView(
             tree, model, rounds.flat, executor.optimizer, executor.buffers
         )
-        auxiliary.take(rounds.leader_snapshot.auxiliary_state(auxiliary.read()))
+        auxiliary.take(rounds.leader.snapshot.auxiliary_state(auxiliary.read()))
         # The substituted tensors are still on the model's device.
         on_host = rounds.flat.flat.device.type == "cpu"
         return tree if on_host else copy_snapshot(tree, share_frozen=share_frozen)
