@@ -7,7 +7,7 @@ from importlib import metadata
 
 import pytest
 
-from shoal.cli import application, main
+from shoal.cli import application, build_command, main
 
 SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
@@ -28,7 +28,7 @@ reproduce loop: --out --json --strict --seed-base --processes
 reproduce models: --out --json --strict --processes --only
 resize: RUN N --json --now
 run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance --run-dir --resume
-  --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
+  --script --checkpoint-every --join --token-file --bind --advertise --port --max-restarts
   --resume-args --resume-from
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
@@ -72,6 +72,12 @@ def surface():
 def test_subcommands_and_options():
     listed = SURFACE.strip().replace("\n  ", " ").splitlines()
     assert [sorted(line.split()) for line in surface()] == [sorted(line.split()) for line in listed]
+
+
+def test_the_sections_of_run_do_not_share_a_field():
+    """The parser would give both the same value."""
+    names = [parameter.name for parameter in build_command().commands["run"].params]
+    assert len(names) == len(set(names))
 
 
 def test_importing_the_command_line_imports_nothing_heavy():
