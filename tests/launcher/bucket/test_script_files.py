@@ -15,7 +15,7 @@ import torch
 
 import shoal
 from shoal._support import file_events, saved_files
-from shoal._support.bucket import Bucket, StoredObject, read_modified_ns
+from shoal._support.bucket import Bucket, StoredObject
 from shoal._support.upload_notes import Role
 from shoal.fleet.checkpoint import bucket_files, earlier_files
 from shoal.fleet.checkpoint.earlier_files import follow_role
@@ -25,6 +25,7 @@ from shoal.launcher.storage.bucket.results import find_results
 from shoal.launcher.storage.bucket.storage import BucketStorage
 from shoal.launcher.storage.lease import LeaseRecord, StoredLease
 from shoal.launcher.worker.setup_files import SetupGuard
+from shoal.migrate.buckets import read_modified_ns
 from tests.launcher.bucket.test_mirror import create_uploader, record_calls, write_files
 from tests.launcher.supervised import until
 
