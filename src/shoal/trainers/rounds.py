@@ -32,7 +32,6 @@ from shoal.fleet.sync.rounds.exchange import FleetExchange
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights, put_statistics
 from shoal.fleet.sync.rounds.output_model import exchange_output
 from shoal.fleet.sync.rounds.transport import ChainTransport
-from shoal.sync.traffic import LinkClass
 from shoal.trainers.options import TrainerOptions
 from shoal.trainers.peers import Peers
 from shoal.trainers.replicas import ReplicaFiles
@@ -225,8 +224,7 @@ class Rounds:
         is_primary = self._peers.rank == 0
         if is_primary:
             self._exclusions.observe(events, names)
-        totals = driver.traffic.payload_bytes
-        payload: dict[LinkClass, int] = {link: n - before[link] for link, n in totals.items()}
+        payload = driver.traffic.count_since(before)
         for row in list_round_rows(events, names, payload=payload, is_primary=is_primary):
             trainer_link.record(row.pop("kind"), **row)
 
