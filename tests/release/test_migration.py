@@ -13,7 +13,8 @@ import pytest
 from shoal.distributed.control.checkpoint_store import NoReadableCheckpoint
 from shoal.errors import UsageError
 from shoal.launcher.rundir import find_control, read_events
-from shoal.migrate.checkpoints import Position, move_aside, open_released
+from shoal.migrate.trainers import Position
+from shoal.trainers.converted.checkpoints import move_aside, open_converted
 from tests.launcher.supervised import until
 from tests.release import stored_runs
 from tests.release.comparison import assert_matches
@@ -75,7 +76,7 @@ def open_alone():
     ranks = SimpleNamespace(rank=0, size=1, disks=[0], is_first_on_disk=True)
     ranks.gather, ranks.send_directory = lambda value: [value], lambda *_: None
     with ExitStack() as stack:
-        return open_released(stack, ranks, CHECKPOINT.parent, 0, is_past=False)
+        return open_converted(stack, ranks, CHECKPOINT.parent, 0, is_past=False)
 
 
 @pytest.mark.parametrize("name", ["lightning_frozen_base"])

@@ -10,7 +10,7 @@ import re
 import secrets
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -251,12 +251,6 @@ class Bucket:
     def delete(self, key: str) -> None:
         with contextlib.suppress(FileNotFoundError):
             _change(lambda: self._prompt.delete(key))
-
-
-def read_modified_ns(labels: Mapping[str, str]) -> int | None:
-    """Return when an object's file was written. Some proxies drop a header that has an underscore."""
-    value = labels.get("modified", labels.get("modified_ns"))  # the latter up to 0.8
-    return None if value is None else int(value)
 
 
 def _read_client_options(url: str) -> dict[str, object]:

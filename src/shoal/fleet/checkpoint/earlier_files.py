@@ -20,7 +20,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from shoal._support import file_events
-from shoal._support.bucket import BucketError, StoredObject, read_modified_ns
+from shoal._support.bucket import BucketError, StoredObject
 from shoal._support.bucket_keys import (
     EXTERNAL_FILES,
     OTHER_VERSIONS,
@@ -37,6 +37,7 @@ from shoal._support.progress import note_progress
 from shoal._support.saved_files import SavedFiles
 from shoal._support.upload_notes import Role, UploadNotes, read_stamp
 from shoal._support.worker_env import worker_env
+from shoal.migrate.buckets import read_modified_ns
 
 _log = logging.getLogger(__name__)
 
