@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from shoal.distributed.base import Position
+from shoal.distributed.elastic.quorum_search import renew
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ResumableStop
@@ -25,5 +26,5 @@ def test_a_joiner_does_not_start_again_a_run_that_finished_while_it_waited(tmp_p
     rendezvous.coordinator = Mock(request_quorum=answer_after_the_end)
     rendezvous.holder = Mock(position=lambda: Position(commits=-1, lineage=""))
     with closing(rendezvous), pytest.raises(ResumableStop, match="asked to leave"):
-        rendezvous.renew(shrink_only=False, intact=False)
+        renew(rendezvous, shrink_only=False, intact=False)
     rendezvous.holder.bootstrap.assert_not_called()

@@ -30,8 +30,8 @@ def renew(fleet, *quorums, **options):
     """Return the members. The rendezvous must ask for exactly these quorums."""
     fleet.quorums += quorums
     try:
-        fleet.is_healing = fleet.rendezvous.renew(
-            **{"shrink_only": False, "intact": False} | options
+        fleet.is_healing = quorum_search.renew(
+            fleet.rendezvous, **{"shrink_only": False, "intact": False} | options
         )
     finally:
         assert fleet.quorums == []
@@ -143,7 +143,7 @@ def test_a_transfer_that_a_stop_interrupts_causes_no_warning(
     monkeypatch.setattr(rendezvous, "fetch_state", fail)
     fleet.quorums += [{"w1": {"position": LATER}}] * 10
     with pytest.raises(ResumableStop):
-        fleet.rendezvous.renew(shrink_only=False, intact=False)
+        quorum_search.renew(fleet.rendezvous, shrink_only=False, intact=False)
     expected = set() if is_stopping else {"Rendezvous failed: No such snapshot. Retrying."}
     assert set(list_warnings(caplog)) == expected
 

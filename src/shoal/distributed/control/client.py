@@ -27,7 +27,7 @@ _ADVICE = {
     SOURCE: "Install the same version on both. If shoal's files were edited during the run, restart "
     "it with --resume.",
 }
-_PROTOCOL_PACKAGES = ("compat", "data", "distributed", "fleet", "scaling", "sync")
+_PROTOCOL_PACKAGES = ("data", "distributed", "fleet", "migrate", "scaling", "sync")
 MAX_PORT = 65535
 TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.1

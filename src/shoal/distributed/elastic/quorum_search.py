@@ -7,7 +7,6 @@ import math
 from collections.abc import Mapping
 from functools import partial
 from time import monotonic, sleep
-from typing import TYPE_CHECKING
 
 from shoal._support.warning_log import EVENT
 from shoal.distributed.elastic import replicas, vote
@@ -19,13 +18,11 @@ from shoal.distributed.elastic.membership import (
 )
 from shoal.distributed.elastic.peers import RendezvousError, list_present
 from shoal.distributed.elastic.quorum import QuorumRequest
+from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.state_server import SourceGone
 from shoal.distributed.elastic.timeouts import WaitDeadline, fleet_scale
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import PlannedRestart, ResumableStop
-
-if TYPE_CHECKING:
-    from shoal.distributed.elastic.rendezvous import Rendezvous
 
 _log = logging.getLogger(__name__)
 _LACKS_RANK_ZERO = "no worker has run the script's set-up as rank 0"
@@ -43,8 +40,38 @@ def _lacks_rank_zero(
     return lacks_rank_zero(admitted if _is_evaluating(admitted) else quorum)
 
 
-class QuorumSearch:
-    """One call of :meth:`.Rendezvous.renew`, which explains the arguments."""
+def renew(
+    rendezvous: Rendezvous,
+    *,
+    shrink_only: bool,
+    intact: bool,
+    note: str | None = None,
+    is_called: bool = False,
+) -> bool:
+    """Request quorums until one yields a working membership.
+
+    Args:
+        shrink_only: Admit no new workers.
+        intact: The active membership is connected, and is kept if the quorum confirms it.
+        note: The metadata of a sync point, which waits for every live member. None for any other quorum.
+        is_called: The sync point is unscheduled, so the peers must be notified.
+
+    Returns:
+        Whether any member needs healing, which prolongs the first exchange.
+
+    Raises:
+        ResumableStop: The wait timed out, or this worker was asked to leave.
+        UsageError: This worker is new and does not match the fleet, or its NCCL does not work.
+    """
+    rendezvous.pass_start_barrier()
+    search = _QuorumSearch(
+        rendezvous, shrink_only=shrink_only, intact=intact, note=note, is_called=is_called
+    )
+    return search.run()
+
+
+class _QuorumSearch:
+    """One call of :func:`renew`, which explains the arguments."""
 
     def __init__(
         self,
@@ -77,7 +104,6 @@ class QuorumSearch:
         self._failure = ""  # why the last attempt has failed, by a refusal or in connecting
 
     def run(self) -> bool:
-        """Request quorums until one yields a working membership. Return whether any member needs healing."""
         rendezvous = self._rendezvous
         timing = rendezvous.timing
         deadline = WaitDeadline(timing.patience_seconds, self._should_keep_waiting)

@@ -21,9 +21,8 @@ from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.sync.rounds.async_leader import AsyncLeaderFollower
-from shoal.fleet.sync.rounds.driver import SyncDriver
+from shoal.fleet.sync.rounds.driver import LeaderSnapshot, SyncDriver
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.sync.rounds.leader import LeaderSnapshot
 from shoal.fleet.sync.rounds.leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.sync.rounds.transport import ChainTransport
 from shoal.launcher.membership.coordination_store import CoordinationStore

@@ -17,7 +17,7 @@ from torch import nn
 import shoal
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.sync.rounds.leader import LeaderSnapshot
+from shoal.fleet.sync.rounds.driver import LeaderSnapshot
 from shoal.sync import (
     EAMSGD,
     EASGD,

@@ -8,7 +8,7 @@ applies them only after every peer has confirmed, so a peer that dies during it 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -22,7 +22,6 @@ from shoal.fleet.sync.rounds.choice import RuleChoice
 from shoal.fleet.sync.rounds.collectives import MessageGather
 from shoal.fleet.sync.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.sync.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.sync.rounds.leader import LeaderTracker, record_leader
 from shoal.fleet.sync.rounds.messages import ReplicaReport
 from shoal.fleet.sync.rounds.parameter_server import ParameterServer
 from shoal.fleet.sync.rounds.score import WorkerScore, drop_explained_lock_in
@@ -332,7 +331,7 @@ class SyncDriver:
             )
         exchange.commit()
         self._merge_coverage(exchange)
-        record_leader(self, outcome, exchange)
+        _record_leader(self, outcome, exchange)
         self.apply_outcome(outcome, aux_state)
         self.totals.count += outcome.is_round
         if self.center_join is not None and is_last:  # A joiner would replay it with an outer step.
@@ -514,3 +513,79 @@ class SyncDriver:
         self.state = outcome.state
         if aux_state is not None:
             self.auxiliary.take(aux_state)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LeaderSnapshot:
+    """A read-only copy of the leader's model.
+
+    Attributes:
+        worker: The leader's worker number.
+        is_own: Whether this worker is the leader.
+        row: ``[d]`` weights.
+        statistics: Buffers by name, or None if they have not been broadcast.
+        coverage: The positions that the workers had reported when it was taken.
+    """
+
+    worker: int
+    is_own: bool
+    row: Tensor
+    statistics: Mapping[str, Tensor] | None = None
+    coverage: Coverage = EMPTY
+
+    def auxiliary_state(self, own: AuxiliaryState) -> AuxiliaryState:
+        """Return the auxiliary state for these weights. A follower's momentum is zeroed."""
+        statistics = own.statistics if self.statistics is None else self.statistics
+        momentum = own.momentum
+        if not self.is_own:
+            momentum = {name: torch.zeros_like(buffer) for name, buffer in momentum.items()}
+        return replace(own, momentum=momentum, statistics=statistics)
+
+
+@dataclass
+class LeaderTracker:
+    """What a replica knows of the latest leader.
+
+    Attributes:
+        snapshot: Its model. If None, checkpoints and joiners get this replica's.
+        exchange: The last one that has set ``snapshot``.
+        has_led_own_round: Whether this replica led its latest background round.
+    """
+
+    snapshot: LeaderSnapshot | None = None
+    exchange: FleetExchange | None = None
+    has_led_own_round: bool = False
+
+
+def keep_leader(rounds: SyncDriver, found: LeaderSnapshot | None, exchange: FleetExchange) -> None:
+    """Keep the snapshot, if checkpoints hold the leader and there are several workers."""
+    rounds.leader.snapshot = None
+    rounds.leader.exchange = exchange
+    if found and rounds.keeps_leader and exchange.workers > 1:
+        # This replica may have moved toward the leader, even if the sync point fails later.
+        rounds.coverage |= exchange.coverage
+        rounds.leader.snapshot = replace(found, coverage=rounds.coverage)
+
+
+def _record_leader(rounds: SyncDriver, outcome: Outcome[Any], exchange: FleetExchange) -> None:
+    """Keep the leader's weights after a round, if this worker received and accepted them."""
+    if exchange.workers == 1:
+        keep_leader(rounds, None, exchange)
+    if (worker := outcome.leader) is None:
+        return
+    is_own = worker == exchange.members[exchange.ranks[0]]
+    row = None if outcome.is_leader_refused else exchange.received.get(worker)
+    exchange.received.clear()
+    if (center := rounds.rule.center(outcome.state)) is not None:
+        row = center[0]
+    elif is_own and row is None:
+        row = read_published_row(rounds)
+    leader_snapshot = None if row is None else LeaderSnapshot(worker=worker, is_own=is_own, row=row)
+    keep_leader(rounds, leader_snapshot, exchange)
+
+
+def read_published_row(rounds: SyncDriver) -> Tensor:
+    """Return this replica's ``[d]`` weights as it has sent them, without a copy if the transport has one."""
+    held = rounds.transport.passed
+    own = rounds.flat.flat
+    return own.clone() if held is None or held.dtype != own.dtype else held.to(own)
