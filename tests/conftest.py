@@ -23,6 +23,7 @@ from shoal._support import warning_log
 from shoal.distributed.control import http
 from shoal.fleet.default_group import registration
 from shoal.fleet.script.stack import ScriptStack
+from shoal.fleet.variables import objects
 from tests import cases, nightly, selection
 from tests.budget import plugin as budget
 from tests.cuda.stand_in import plugin as cuda_faults
@@ -130,13 +131,17 @@ def hide_other_test_modules():
     """Each fleet searches the script's own modules. Here that would be the whole collected suite.
 
     A module that has a running function is still searched. xdist's worker runs from a string, so it
-    would count as such a module, and lead to all of pytest's objects.
+    would count as such a module, and lead to all of pytest's objects. The thread worlds of tests/support
+    stand in for shoal's own, so their functions and objects are not the script's either.
     """
     list_modules, list_frames = ScriptStack.list_modules, ScriptStack._list_frames
 
     def list_frames_of_test(stack):
-        return itertools.takewhile(
+        frames = itertools.takewhile(
             lambda frame: frame.f_globals.get("__name__") != "_pytest.runner", list_frames(stack)
+        )
+        return (
+            f for f in frames if not f.f_globals.get("__name__", "").startswith("tests.support.")
         )
 
     found = {}
@@ -154,6 +159,7 @@ def hide_other_test_modules():
         return found[key]
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(objects, "_STATELESS_MODULES", (*objects._STATELESS_MODULES, "tests.support"))
         patch.setattr(ScriptStack, "list_modules", list_others)
         patch.setattr(ScriptStack, "_list_frames", list_frames_of_test)
         yield

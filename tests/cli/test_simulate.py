@@ -123,7 +123,7 @@ def test_json_output_is_labeled_as_simulated(recipe, tmp_path):
     assert "simulated" in fixed["simulated"]
     assert fixed["drawn"] == fixed["used"] + fixed["discarded"] + fixed["pending"]
     assert fixed["settings"]["rule"] == {"name": "leader", "sync_every": 8}
-    assert fixed["settings"]["pull"].startswith("pull fraction 0.1 = penalty weight ")
+    assert fixed["settings"]["pull"].startswith("pull fraction 0.5 = penalty weight ")
     assert len(fixed["workers"]) == 4
     written = json.loads((tmp_path / "out" / "result.json").read_text())
     assert written["runs"] == document["runs"]

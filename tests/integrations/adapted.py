@@ -290,7 +290,7 @@ def launch(directory, options, arguments):
 if __name__ == "__main__" and "SHOAL_WORKER" in os.environ:
     run_script(sys.argv[1:])
 elif __name__ == "__main__":
-    from shoal._support.ports import reserve_port
+    from shoal.launcher.worker.ports import reserve_port
     from tests.support import forked
 
     for name in (*forked.PRELOAD, *forked.worker_main.TRAINING_MODULES, "shoal.cli"):

@@ -37,8 +37,8 @@ from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from time import monotonic
 
-from shoal._support.ports import reserve_port as reserve_port
 from shoal._support.processes import die_with_parent
+from shoal.launcher.worker.ports import reserve_port as reserve_port
 
 # The first optimizer in a process imports torch._dynamo, which dominates start-up.
 PRELOAD = (

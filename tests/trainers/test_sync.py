@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 import torch
 
-from shoal._support.ports import reserve_port
 from shoal.fleet.overrides.imposed_sync import impose_sync
 from shoal.fleet.strategies.factory import RoundOptions
+from shoal.launcher.worker.ports import reserve_port
 from shoal.sync.base import Signals
 from shoal.sync.last_round import without_outer_step
 from shoal.sync.stacked import Stacked

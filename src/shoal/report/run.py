@@ -29,6 +29,7 @@ from shoal.launcher.outputs.local_steps import LocalSteps
 from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
 from shoal.launcher.outputs.summary import find_local_steps, select_committed
+from shoal.migrate.events import upgrade_events
 
 MEMBERSHIP_EVENTS = ("join", "leave", "kill")
 MINOR_EVENTS = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
@@ -128,7 +129,7 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     path = directory / "events.jsonl"
     notes += _note_incomplete([path, *sorted(directory.glob("metrics/*.jsonl"))])
     read_events = read_series if thinned else read
-    events = read_events(path) if path.exists() else []
+    events = upgrade_events(read_events(path)) if path.exists() else []
     config = mask_secrets(configuration(config, events))  # A page may be passed on.
     read_workers = partial(read_metrics, directory, may_thin=thinned)
     rows, _ = merge_workers(read_workers())

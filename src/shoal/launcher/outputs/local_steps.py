@@ -178,9 +178,8 @@ class LocalSteps:
 
 
 def _find_trigger(events: Sequence[Row]) -> object:
-    """Earlier releases record the trigger only at the end of a run."""
     for event in reversed(events):
-        described = event.get("config") if event.get("kind") == "describe" else event
+        described = event.get("config") if event.get("kind") == "describe" else None
         if isinstance(described, Mapping) and "trigger" in described:
             return described["trigger"]
     return "fixed"

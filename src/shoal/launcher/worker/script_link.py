@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any
 from shoal._support.first_use import on_first_use
 from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch, Undo
-from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
 from shoal._support.trainer_progress import trainer_link
@@ -36,6 +35,7 @@ from shoal.launcher.size_placeholders import ACCUMULATION, fill_placeholders
 from shoal.launcher.worker import script_traits
 from shoal.launcher.worker.generators import separate_generators
 from shoal.launcher.worker.length_groups import keep_length_groups
+from shoal.launcher.worker.ports import reserve_port
 
 if TYPE_CHECKING:
     from shoal.distributed.control.client import BackgroundCaller, ControlClient

@@ -4,7 +4,7 @@ import sys
 import pytest
 from torch.distributed import TCPStore
 
-from shoal._support.ports import reserve_port
+from shoal.launcher.worker.ports import reserve_port
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not keep the port")
