@@ -192,7 +192,8 @@ def test_a_simulation_checkpoint_of_an_earlier_release_keeps_its_margin(tmp_path
         SimulationConfig(workload=load_workload("digits_mlp"), rule=rule, samples=64)
         for rule in (LeaderGated(), LeaderGated(margin=0.5))
     )
-    earlier = tmp_path / f"simulation-{checkpoint._hash_configuration(fixed)}.pt"
+    name = checkpoint._hash_configuration(fixed, checkpoint.EARLIER_FORMAT)
+    earlier = tmp_path / f"simulation-{name}.pt"
     paths = [checkpoint.SimulationCheckpoint(tmp_path, one).path for one in (default, fixed)]
     assert len({earlier, *paths}) == 3
     earlier.touch()
