@@ -150,9 +150,10 @@ class _SavedTensors:
             torch.from_numpy(each.copy()) for each in arrays if each.dtype.char in "?bhilqBefd"
         ]
         self._copies = [local_part(each) for each in _select_tensors([*leaves, *numeric])]
-        self._numbers = {
+        numbers: list[Any] = [
             leaf for leaf in leaves if objects.is_scalar(leaf) and isinstance(leaf, Real)
-        }
+        ]
+        self._numbers = set(numbers)
 
     def has(self, tensor: Tensor) -> bool:
         tensor = local_part(tensor)
