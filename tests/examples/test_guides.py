@@ -187,7 +187,9 @@ def test_links_resolve(page):
 
 
 def test_architecture_paths_exist():
-    paths = re.findall(r"`(?!src/)(\w+/(?:\w+/)*(?:\w+\.py)?)`", read("docs/architecture.md"))
+    paths = re.findall(
+        r"`(?!src/|tests/|docs/)(\w+/(?:\w+/)*(?:\w+\.py)?)`", read("docs/architecture.md")
+    )
     assert paths and [path for path in paths if not (ROOT / "src/shoal" / path).exists()] == []
 
 
