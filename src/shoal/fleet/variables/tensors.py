@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from shoal._support.dtensors import local_part
+from shoal._support.dtensors import is_sharded, local_part
 from shoal._support.torch_internals import MODULE_TABLES
 from shoal._support.trees import walk
 from shoal.fleet.script.stack import ScriptStack
@@ -54,6 +54,7 @@ class TensorWatch:
         self._variables = BoundVariables(stack)
         self._first_digests: set[object] = set()
         self._first_ids: set[int] = set()
+        self._sharded_names: set[str] = set()
 
     def begin_loop(self) -> None:
         self._variables.begin_loop()
@@ -61,6 +62,8 @@ class TensorWatch:
             self._first_ids.add(id(location.value))
             if layout_of(location.value).kind is Kind.TENSOR:
                 self._first_digests.add(objects.digest_content(location.value))
+            if location.field[0] == "_parameters" and is_sharded(location.value):
+                self._sharded_names.add(location.name)
 
     def end_loop(self) -> None:
         self._variables.end_loop()
@@ -73,6 +76,7 @@ class TensorWatch:
             for location in self._search(carried)
             if layout_of(location.value).kind is Kind.TENSOR
             if not (is_settled(location.name) or _is_measurement(location))
+            if not self._is_gathered(location)
             if objects.digest_content(location.value) not in self._first_digests
         ]
         if not changed:
@@ -82,6 +86,10 @@ class TensorWatch:
         )
         subjects = (_find_subject(each) for each in changed if not saved.has(each.value))
         return list(dict.fromkeys(map(self._describe, subjects)))
+
+    def _is_gathered(self, location: Location) -> bool:
+        """FSDP leaves whole parameters in a root module after a forward pass."""
+        return not is_sharded(location.value) and location.name in self._sharded_names
 
     def _describe(self, subject: Location) -> Unregistered:
         value = subject.value
