@@ -1,6 +1,6 @@
 """The options of ``shoal run``, as one dataclass for each section of its ``--help``.
 
-To add a flag, add a field to its section, and use it in ``build_config`` of :mod:`shoal.cli.run`. A section
+To add a flag, add a field to its section, and pass it on in :mod:`shoal.cli.run`. A section
 refuses what its own options rule out, and :class:`RunOptions` what spans sections. The range of a value is
 checked by ``LaunchConfig`` and ``RunOverrides``, which other commands create too.
 """
