@@ -96,7 +96,7 @@ test-oldest: install
 INTERPRETER_TESTS := tests/_support/test_heap.py tests/_support/test_rank_reads.py \
 	tests/data/test_isolation.py tests/fleet/strategies/test_balance.py \
 	tests/fleet/plain_loop/test_batch_counter.py tests/fleet/state/test_omitted_state.py tests/fleet/plain_loop/test_plain_loop.py \
-	tests/fleet/variables/test_variables.py tests/launcher/forking \
+	tests/check/variables/test_variables.py tests/fleet/variables/test_watch.py tests/launcher/forking \
 	tests/fleet/optim/test_optimizer_state.py::test_a_kept_gradient_is_not_overwritten \
 	tests/launcher/test_setup_files.py tests/study/test_fingerprints.py \
 	tests/workloads/test_study_workload.py
