@@ -39,7 +39,8 @@ def time_steps(run_dir: Path, steps: int, *, watches: bool) -> Iterator[float]:
     options = {"noise_scale": False, "checkpoint_seconds": 1e6}
     with shoal.init(model, optimizer, run_dir=run_dir, **options) as fleet:
         if not watches:
-            fleet._variables = None  # unregistered_state="ignore" would still take the baselines.
+            # unregistered_state="ignore" would still take the baselines.
+            fleet._variables = fleet._batch_loop._variables = None
         start = time.thread_time()
         for x, y in fleet.steps(samples, local_batch=LOCAL_BATCH, max_steps=steps):
             loss = functional.cross_entropy(model(x), y)
