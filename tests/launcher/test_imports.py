@@ -32,5 +32,5 @@ def test_a_plain_run_imports_no_other_command_and_no_study(tmp_path):
     }
     assert commands & set(SUBCOMMANDS) == {"run"}
     assert "shoal.launcher.node" in modules
-    unused = ["study", "recipes", "simulation", "engines", "workloads", "trials", "reproduce"]
+    unused = ["study", "papers", "recipes", "workloads"]
     assert not modules & {f"shoal.{name}" for name in [*unused, "fleet.sync"]}
