@@ -2,6 +2,9 @@
 
     python -m tests.release.record [NAME ...]
 
+Run it in a checkout of commit b9c2f04e. Later, tests/support imports modules that 0.8.0 lacks, and the
+programs no longer pass ``carry_variables``.
+
 The archives hold files that the release wrote, and the JSON files the results it got from them.
 The fixtures of an earlier release come from this file as it was in the release after it.
 """
