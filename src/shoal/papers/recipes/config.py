@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from shoal._support.config import ConfigTable, error_context, parse_toml, read_toml, suggest
 from shoal.errors import UsageError
+from shoal.migrate.modules import find_reference
 from shoal.migrate.studies import find_stored_task_parameters
 
 WORKER_SCRIPT = Path(__file__).with_name("__main__.py")
@@ -49,7 +50,7 @@ class Recipe:
     @property
     def is_built_in(self) -> bool:
         """Whether the workload is one of shoal's tasks."""
-        return self.settings["workload"].startswith("shoal.papers.recipes.tasks:")
+        return find_reference(self.settings["workload"]).startswith("shoal.papers.recipes.tasks:")
 
     @property
     def needs_data(self) -> bool:
