@@ -208,7 +208,7 @@ class PlainStep:
         )
 
     def repeat_contribution(self, contribution: Contribution) -> None:
-        """Make the next the last pass add an earlier attempt's results instead of computing any."""
+        """Make the next backward pass add an earlier attempt's results instead of computing any."""
         self._attempt.repeated = contribution.gradients
         self._attempt.meter = None
         self._reducer.own_gradients = {}
