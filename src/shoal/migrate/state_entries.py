@@ -146,7 +146,8 @@ def fill_part(name: str, part: Any) -> Any:
         return part
     if name == "plain loop":
         return {"other_gradients": {}, "omitted": [], "gradient_use": "unknown", **part}
-    if name == "trainer" and "is_fast_forwarding" in part.get("trainer", ()):
+    inner = part.get("trainer")  # A script's own part can have this name too.
+    if name == "trainer" and isinstance(inner, dict) and "is_fast_forwarding" in inner:
         return _fill_accelerator(part)
     if part.keys() == _LOADER_KEYS:
         return {**part, "is_split": False}

@@ -77,7 +77,7 @@ def train(kind, *, registers=False, **options):
 
 @pytest.mark.parametrize(
     ("kind", "registers"),
-    [(kind, False) for kind in (Layers, Noam, Wrapper)]
+    [(kind, False) for kind in (DecayScheduler, Layers, Noam, Wrapper)]
     + [(kind, True) for kind in (Layers, Noam, Wrapper, Trainer)],
 )
 @pytest.mark.fast_cases(2)
@@ -116,8 +116,12 @@ def test_a_search_starts_no_collective():
         def state_dict(self):
             group.barrier()
 
-    assert find_role(build(Gathering)[2]) is SchedulerRole.NONE
+    assert find_role(build(Gathering)[2]) is SchedulerRole.POSSIBLE
 
 
 def test_the_numbers_of_a_trainer_without_a_state_dict_are_left_alone():
-    assert find_role(build(DecayScheduler)[2]) is SchedulerRole.NONE
+    class Engine:
+        __init__ = DecayScheduler.__init__
+        step = DecayScheduler.step
+
+    assert find_role(build(Engine)[2]) is SchedulerRole.NONE

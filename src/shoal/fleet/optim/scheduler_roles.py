@@ -72,7 +72,9 @@ def _classify(obj: Any) -> SchedulerRole:
     if has_module and any(is_instance(each, "shoal.fleet.fleet", "Fleet") for each in held):
         return SchedulerRole.NONE
     # With a module it may be a trainer, whose numbers, such as its rank, must stay this worker's.
-    otherwise = SchedulerRole.NONE if has_module else SchedulerRole.POSSIBLE
+    # Only the name tells the two apart, and a scheduler that is left out would silently start again.
+    is_named = any("Scheduler" in base.__name__ for base in type(obj).__mro__)
+    otherwise = SchedulerRole.NONE if has_module and not is_named else SchedulerRole.POSSIBLE
     if not hasattr(obj, "state_dict"):
         return otherwise if has_module else SchedulerRole.SCHEDULER
     # One worker may search alone, and gathering a sharded state needs all.
