@@ -13,11 +13,15 @@ MOVED = {
     "shoal.simulation.network": "shoal.study.network",
     "shoal.study.recipes": "shoal.recipes",
     "shoal.study.recipes.tasks": "shoal.papers.recipes.tasks",
+    "shoal.study.simulation": "shoal.papers.simulation",
+    "shoal.study.simulation.network": "shoal.study.network",
+    "shoal.sync.contract": "shoal.sync.base",
     "shoal.trials": "shoal.study.trials",
     "shoal.workloads": "shoal.study.workloads",
     "shoal.workloads.study_digits": "shoal.study.workloads.digits",
     "shoal.workloads.study_fashion": "shoal.study.workloads.fashion",
     "shoal.workloads.study_ghost_norm": "shoal.study.workloads.ghost_norm",
+    "shoal.workloads.study_registry": "shoal.study.workloads.registry",
     "shoal.workloads.study_workload": "shoal.study.workloads.workload",
 }
 """A package's row also covers the modules in it."""
