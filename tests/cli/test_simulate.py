@@ -236,21 +236,36 @@ inter = { latency_seconds = 1e-3, bytes_per_second = 1e6 }
     assert found.resolved_network.node(2) == 1
 
 
-def test_loose_values_of_released_recipes_are_accepted():
+INDEPENDENT = {
+    "workload": "digits_tiny",
+    "rule": {"name": "independent"},
+    "samples": 64,
+    "workers": 2,
+}
+
+
+def test_slowdowns_nodes_and_events_are_parsed():
     values = {
-        "workload": "digits_tiny",
-        "rule": {"name": "independent"},
-        "samples": 64,
-        "workers": 2,
-        "slowdowns": {"0": "2.5"},
-        "pace": {"jitter": False},
-        "optimizer": {"name": "sgd", "betas": [], "eps": "1e-6"},
+        "slowdowns": {"0": 2.5},
         "network": {"nodes": {"0": "left", "1": "left"}},
         "events": [{"kind": "leave", "at_samples": 20.5}],
     }
-    (setup,) = parse_recipe(values).setups.values()
-    assert (setup.slowdowns, setup.pace.jitter, setup.events[0].at_samples) == ({0: 2.5}, 0, 20.5)
+    (setup,) = parse_recipe(INDEPENDENT | values).setups.values()
+    assert (setup.slowdowns, setup.events[0].at_samples) == ({0: 2.5}, 20.5)
     assert setup.resolved_network.name(0, 1) == "intra"
+
+
+@pytest.mark.parametrize(
+    ("values", "key"),
+    [
+        ({"slowdowns": {"0": "2.5"}}, "slowdowns.0"),
+        ({"pace": {"jitter": False}}, "pace.jitter"),
+        ({"optimizer": {"name": "sgd", "eps": 1e-6}}, "optimizer.eps"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_named(values, key):
+    with pytest.raises(UsageError, match=key):
+        parse_recipe(INDEPENDENT | values)
 
 
 @pytest.mark.slow
