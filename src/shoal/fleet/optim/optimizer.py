@@ -75,6 +75,12 @@ class ManagedOptimizer:
         self._layers = list_wrapped(self._parts)
         self._codec = ValueCodec(has_references=False, parameters=parameters, has_pickles=False)
         self._initial_parameters = [p for g in optimizer.param_groups for p in g["params"]]
+        # Frozen tensors outside the model, as `load_state_dict(assign=True)` leaves, by a name for each.
+        self._unused: dict[Tensor, str] = {
+            p: f"frozen tensor {i}"
+            for i, p in enumerate(self._initial_parameters)
+            if not p.requires_grad and p not in self._indices
+        }
         self._attributes = ChangedAttributes()
         reverts: list[Callable[[], object]] = []
         for number, layer in enumerate(self._layers):
@@ -124,6 +130,12 @@ class ManagedOptimizer:
             run: the script's own call of ``step``.
         """
         self._check_new_groups()
+        if any(p.grad is not None and p not in self.names for p in self._unused):
+            raise UsageError(
+                "The optimizer holds a tensor that is no parameter of the model, and that was frozen at "
+                "shoal.init. It now has a gradient, which would not be reduced. Add it to the model "
+                "before shoal.init."
+            )
         if self._needs_strides:
             self._restore_strides()
         scale_momentum(self._optimizer, momentum_factor)
@@ -185,7 +197,7 @@ class ManagedOptimizer:
             _TENSORS: {number: found for number, found in enumerate(tensors) if found},
             _LAYER_STATES: self._save_layer_states(saved),
             _REMOVED: [
-                self.names[p] for p in self._initial_parameters if self.names and p not in held
+                self._name(p) for p in self._initial_parameters if self.names and p not in held
             ],
         }
         return {key: value for key, value in omitted.items() if value}
@@ -224,7 +236,9 @@ class ManagedOptimizer:
         removed = set(saved.get(_REMOVED, ()))
         if removed:
             for group in self._optimizer.param_groups:
-                is_kept = [self.names.get(p) not in removed for p in group["params"]]
+                is_kept = [
+                    self.names.get(p, self._unused.get(p)) not in removed for p in group["params"]
+                ]
                 for parameter in set(group["params"]) - set(compress(group["params"], is_kept)):
                     self._optimizer.state.pop(parameter, None)
                 for key in {"params", "param_names"} & group.keys():
@@ -265,7 +279,10 @@ class ManagedOptimizer:
     def _group_names(self) -> list[list[str]]:
         self._check_new_groups()
         groups = self._optimizer.param_groups if self.names else ()
-        return [[self.names[p] for p in group["params"]] for group in groups]
+        return [[self._name(p) for p in group["params"]] for group in groups]
+
+    def _name(self, parameter: Tensor) -> str:
+        return self.names[parameter] if parameter in self.names else self._unused[parameter]
 
     def load_state_dict(
         self,
