@@ -177,7 +177,7 @@ def test_the_pace_includes_accumulated_and_deferred_steps(has_clock, final, capl
     clock = session.executor.rates.clock = SchedulerClock([decay] * has_clock, 5)
     check.advice = "Plan it again."
     check._list_lines = lambda: ["train.py:7"]
-    for _ in range(2):
+    for _ in range(3):
         check(commit(session, is_accumulated=True))
         step = commit(session, steps=2)
         clock.advance(session.progress.cursor)
@@ -186,6 +186,17 @@ def test_the_pace_includes_accumulated_and_deferred_steps(has_clock, final, capl
             decay.step()
     assert f"about {final}," in caplog.text
     assert "len(loader) at train.py:7. Plan it again." in caplog.text
+
+
+@pytest.mark.parametrize("skipped", [{0}, {1}, {1, 2}, {1, 3}])
+@pytest.mark.parametrize(("planned", "warnings"), [(100, 0), (50, 1)])
+def test_skipped_batches_do_not_show_the_pace(skipped, planned, warnings, caplog):
+    session, decay, check = watch(planned, max_steps=100)
+    for step in range(10):
+        check(commit(session, is_accumulated=step in skipped))
+        if step not in skipped:
+            decay.step()
+    assert len(caplog.messages) == warnings
 
 
 @pytest.mark.parametrize("case", ["rank 1", "replaced", "unmeasurable", "not stepped"])

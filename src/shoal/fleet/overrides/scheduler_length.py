@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
@@ -29,6 +30,8 @@ _log = logging.getLogger(__name__)
 
 # A schedule may miss the end of the run by this share of its length, or by one step per epoch.
 TOLERANCE = 0.05
+# Steps without an update count as accumulation once this many updates have had equally many.
+_STEADY_UPDATES = 3
 
 
 def measure_progress(session: WorkerSession, global_batch: int) -> Fraction | None:
@@ -216,6 +219,7 @@ class ScheduleLengthCheck:
         self._epoch = 0
         self._checked_batch = 0
         self._steps_since_update = 0
+        self._intervals: deque[int] = deque(maxlen=_STEADY_UPDATES)
         # The previous update's epoch, number and global batch, the schedulers' positions, and the progress.
         self._previous: tuple[tuple[int, int, int], list[int], Fraction | None] | None = None
 
@@ -225,6 +229,7 @@ class ScheduleLengthCheck:
         self._steps_since_update = steps if step.is_accumulated else 0
         if step.is_accumulated:
             return
+        self._intervals.append(steps)
         if not session.executor.rates.is_user_owned:
             return
         self._check_suspects(step.plan)
@@ -249,6 +254,8 @@ class ScheduleLengthCheck:
             return
         if step.plan.stop - step.plan.start < batch and session.rounds is None:
             return  # An epoch's short last step shows too slow a pace.
+        if not self._is_steady:
+            return
         self._checked_batch = batch
         updates_left = (1 - share) / (share - previous[2])
         clock = session.executor.rates.clock
@@ -287,6 +294,12 @@ class ScheduleLengthCheck:
                     f"about {round(final)}, so {outcome}"
                 )
                 self._warn(scheduler, planned, problem, step.plan)
+
+    @property
+    def _is_steady(self) -> bool:
+        """Whether the last update's steps show the pace. A skipped batch looks like accumulation once."""
+        intervals = self._intervals
+        return len(set(intervals)) == 1 and (intervals[0] == 1 or len(intervals) == _STEADY_UPDATES)
 
     def _follows_samples(self, scheduler: Any, batch: int) -> bool:
         """Whether ``--scaling`` moves it as at the first batch, where it has been checked."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from shoal.fleet.overrides.scheduler_length import TOLERANCE, find_decay_steps
 from shoal.fleet.plain_loop.state import PlainState, Stage
 from shoal.fleet.training_step import TrainingStep
 
@@ -57,10 +58,16 @@ class Accumulation:
             counts.pending_steps += 1
 
     def _warn_about_step_limit(self, step: TrainingStep) -> None:
+        limit, counts = self._session.length.max_steps, self._state.counts
+        batches = 1 + round(counts.pending_samples / step.plan.global_batch)
+        if limit is None or batches == 1:
+            return
+        # A skipped batch looks like accumulation, but only once.
+        steps_without_update = counts.pending_steps + len(self._executor.plain.deferred)
+        if steps_without_update != counts.accumulated_steps and 2 * batches <= limit:
+            return
         self.warns_about_step_limit = False
-        limit = self._session.length.max_steps
-        batches = 1 + round(self._state.counts.pending_samples / step.plan.global_batch)
-        if limit is not None and batches > 1:
+        if not self._is_planned(limit // batches):
             _log.warning(
                 "In a plain loop, max_steps=%d counts batches. The script accumulates %d of them, so the "
                 "run makes %d updates. For %d updates, pass max_steps=%d.",
@@ -70,6 +77,11 @@ class Accumulation:
                 limit,
                 limit * batches,
             )
+
+    def _is_planned(self, updates: int) -> bool:
+        """Whether a schedule ends after that many updates, so that the script has meant batches."""
+        decays = map(find_decay_steps, self._executor.rates.finder.list_all())
+        return any(abs(steps - updates) <= TOLERANCE * steps for steps in decays if steps)
 
     def warn_if_shifted(self) -> None:
         if self._has_shifted_updates and self._state.counts.pending_samples:
