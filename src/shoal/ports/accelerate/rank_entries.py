@@ -36,7 +36,9 @@ _HOOK_CHECKSUM = "checksum of the save hooks"
 _HOOK_STATE = "result of the save hooks"
 _UNCOPIED_HOOKS = "save hooks that are not copied"
 _SAMPLE = "sample of "
-_PER_RANK_ADVICE = "Update it on every rank, or pass it to fleet.register() with per_rank=True."
+_PER_RANK_ADVICE = (
+    "Update it on every rank, or pass it to accelerator.fleet.register() with per_rank=True."
+)
 
 _MAX_ENTRY_BYTES = 2**18
 _MAX_HOOK_BYTES = 2**20
