@@ -254,9 +254,8 @@ class ScheduleLengthCheck:
             return
         if step.plan.stop - step.plan.start < batch and session.rounds is None:
             return  # An epoch's short last step shows too slow a pace.
-        if not self._is_steady:
-            return
-        self._checked_batch = batch
+        if is_steady := self._is_steady:
+            self._checked_batch = batch
         updates_left = (1 - share) / (share - previous[2])
         clock = session.executor.rates.clock
         self._suspects.clear()
@@ -266,6 +265,8 @@ class ScheduleLengthCheck:
             if self._may_exceed_plan and now > before:
                 pace = Fraction(now - before) / steps
                 self._limit(scheduler, planned, pace, now + (updates_left + 1) * (now - before))
+            if not is_steady:  # The limit cannot wait, since a fast worker may never be steady.
+                continue
             if not planned:
                 self._check_unknown(scheduler, (now - before) / steps, share, step.plan)
                 continue
