@@ -12,7 +12,7 @@ import secrets
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import astuple, replace
 from datetime import timedelta
 from typing import Any
 
@@ -26,6 +26,7 @@ from shoal.distributed.base import (
     Membership,
     PendingWork,
     Position,
+    SelectiveHolder,
     StateHolder,
     SyncMetadata,
     SyncPoint,
@@ -205,34 +206,39 @@ class StaticWorld(UnsupervisedWorld):
         holder = self._holder
         assert holder is not None, "attach() comes before start_step()"
         try:
-            at = holder.position()
-            own = [at.commits, at.lineage, at.offer, secrets.token_hex(8)]
+            own = [secrets.token_hex(8), *astuple(holder.position())]
             gathered = self._gather(members, own)
-            positions = {f"{rank:09d}": Position(*row[:3]) for rank, row in enumerate(gathered)}
+            positions = {f"{rank:09d}": Position(*row[1:]) for rank, row in enumerate(gathered)}
             election = elect(positions)
             source = int(election.owner)
             if election.starter is not None and source == self._rank:
                 holder.bootstrap()
             if election.sources:
+                receivers = [positions[name] for name in election.sources]
                 self._broadcast_state(
-                    holder, source, lagging=f"{self._rank:09d}" in election.sources
+                    holder, source, receivers, lagging=f"{self._rank:09d}" in election.sources
                 )
         except RuntimeError as error:
             raise _worker_lost_error(error) from error
-        return gathered[0][3]
+        return gathered[0][0]
 
     def _gather(self, members: Membership, own: object) -> list[Any]:
         """All-gather a JSON value."""
         payloads, _ = all_gather_bytes(self, members, [json.dumps(own).encode()], self._device)
         return [json.loads(payload) for payload in payloads]
 
-    def _broadcast_state(self, holder: StateHolder, source: int, *, lagging: bool) -> None:
+    def _broadcast_state(
+        self, holder: StateHolder, source: int, receivers: list[Position], *, lagging: bool
+    ) -> None:
         """Broadcast the state of ``source``. Ranks that already have it discard the data."""
         root = dist.get_global_rank(self._group, source) if self._group is not None else source
         length = torch.zeros(1, dtype=torch.int64, device=self._device)
         payload: EncodedState | None = None
         if source == self._rank:
-            payload = encode(holder.snapshot())
+            if isinstance(holder, SelectiveHolder):
+                payload = encode(holder.snapshot_for(receivers))
+            else:
+                payload = encode(holder.snapshot())
             length[0] = payload.length_bytes
         dist.broadcast(length, root, group=self._group)
         total = int(length.item())

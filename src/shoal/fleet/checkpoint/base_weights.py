@@ -7,6 +7,8 @@ loads the state keeps its own model's values for these tensors.
 - A *member* has had its peers' weights since it joined, and so has this worker in an undo. For them, frozen
   weights are left out only if they are large enough to be a base.
 
+At the run's start, the same entry stands for the large trainable weights (:class:`InitialWeights`).
+
 A checkpoint holds all weights. Only those of a trainer in 0.8 have this entry.
 A tensor that has once been found changed or trainable is an ordinary part of every state from then on.
 """
@@ -23,11 +25,13 @@ import torch
 from torch import Tensor, nn
 
 from shoal._support.tensors import byte_view, is_dense
+from shoal._support.torch_internals import version_of
 from shoal._support.trees import read_bytes
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint.frozen import is_large, list_frozen
 from shoal.fleet.checkpoint.frozen_watch import (
     FrozenWatch,
+    compute_digest,
     has_digest,
     is_base,
     is_review_step,
@@ -89,8 +93,7 @@ class BaseWeights:
                 self._watches[name] = watches[tensor]
                 if isinstance(tensor, nn.Parameter) and tensor not in buffers:
                     self._parameters[name] = tensor
-        digests = sorted((name, watch.digest) for name, watch in self._watches.items())
-        self.identity = hashlib.sha256(repr(digests).encode()).hexdigest()
+        self.identity = _identify({name: watch.digest for name, watch in self._watches.items()})
 
     def list_unchanged(self, weights: Weights, *, is_thorough: bool = True) -> list[str]:
         """Name those of the model's ``weights`` that have not changed, and forget the others."""
@@ -173,12 +176,7 @@ class BaseWeights:
         weights = tree["model"]
         if self._select is None or not (names := self._select(weights)):
             return tree
-        omitted = {name: self._watches[name].digest for name in names}
-        return tree | {
-            "model": {name: value for name, value in weights.items() if name not in omitted},
-            "frozen": [name for name in tree["frozen"] if name not in omitted],
-            _KEY: omitted,
-        }
+        return replace_by_digests(tree, {name: self._watches[name].digest for name in names})
 
     @contextmanager
     def loading(self, weights: Weights) -> Iterator[None]:
@@ -193,6 +191,60 @@ class BaseWeights:
         yield
         for name in kept:
             self._watches[name].ignore_writes(own[name])
+
+
+class InitialWeights:
+    """The large trainable parameters before the run's first step.
+
+    After DDP's broadcast, or with one seed, all workers have the same. Each new worker reports their
+    identity, and the sender leaves them out if its own have that identity at the time of the snapshot.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._versions: list[int] | None = None
+        self._identity = ""
+
+    def identify(self) -> str:
+        """Return the identity, or "" without such parameters. A repeated request to join reads no values."""
+        versions = list(map(version_of, self._list_parameters()))
+        if versions != self._versions:
+            self._versions = versions
+            digests = self._compute_digests()
+            self._identity = _identify(digests) if digests else ""
+        return self._identity
+
+    def find_shared(self, identities: Iterable[str]) -> dict[str, str]:
+        """Return the digests by name if the workers with these identities all have the same weights."""
+        distinct = set(identities)
+        if len(distinct) != 1 or "" in distinct:
+            return {}
+        digests = self._compute_digests()
+        return digests if _identify(digests) in distinct else {}
+
+    def _list_parameters(self) -> list[Tensor]:
+        return [p for p in self._model.parameters() if p.requires_grad and is_large(p)]
+
+    def _compute_digests(self) -> dict[str, str]:
+        digests = {id(p): compute_digest(p) for p in self._list_parameters()}
+        # A tensor that a module's own `state_dict` derives from a parameter is always sent.
+        state = self._model.state_dict(keep_vars=True) if digests else {}
+        return {name: digests[id(value)] for name, value in state.items() if id(value) in digests}
+
+
+def _identify(digests: Mapping[str, str]) -> str:
+    return hashlib.sha256(repr(sorted(digests.items())).encode()).hexdigest()
+
+
+def replace_by_digests(tree: dict[str, Any], digests: Mapping[str, str]) -> dict[str, Any]:
+    """Return a state without the weights that ``digests`` names. :func:`fill_base_weights` inverts this."""
+    if not digests:
+        return tree
+    return tree | {
+        "model": {name: value for name, value in tree["model"].items() if name not in digests},
+        "frozen": [name for name in tree["frozen"] if name not in digests],
+        _KEY: {**tree.get(_KEY, {}), **digests},
+    }
 
 
 def fill_base_weights(

@@ -19,7 +19,12 @@ from shoal._support.warning_log import caveats
 from shoal.distributed.base import Position, Tree
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
-from shoal.fleet.checkpoint.base_weights import BaseWeights, fill_base_weights
+from shoal.fleet.checkpoint.base_weights import (
+    BaseWeights,
+    InitialWeights,
+    fill_base_weights,
+    replace_by_digests,
+)
 from shoal.fleet.checkpoint.frozen import copy_snapshot, list_frozen
 from shoal.fleet.checkpoint.resharding import Layout
 from shoal.fleet.optim.optimizer import rename_parameters
@@ -115,6 +120,8 @@ class WorkerState:
         )
         executor.managed_optimizer.names = name_parameters(self._model.module)
         self.base = BaseWeights(self._model.module, executor.buffers.list_frozen)
+        self._initial_weights = InitialWeights(self._model.module)
+        self._receivers_digests: dict[str, str] = {}
         # Where replicas differ, shows the output model in the user's module after training.
         self.overlay = WeightOverlay(self._model.module)
         self.is_training = False
@@ -195,10 +202,18 @@ class WorkerState:
             self.progress.commits, self.progress.lineage, offer, base=self.base.identity
         )
         if self.executor.sharded is None:
+            may_be_at_start = self.progress.commits < 0 and offer < 0
+            if may_be_at_start and self._sends_own_weights:
+                return replace(position, weights=self._initial_weights.identify())
             return position
         if self.progress.commits < 0:
             return replace(position, seed=torch.initial_seed())
         return replace(position, epoch=self.progress.completed_epochs)
+
+    @property
+    def _sends_own_weights(self) -> bool:
+        """Whether a snapshot has the model's weights as they are, and no subclass substitutes others."""
+        return True
 
     def _watch_base(self) -> None:
         if self.executor.sharded is None:  # FSDP replaces a shard's tensors as it gathers them.
@@ -280,9 +295,17 @@ class WorkerState:
         )
 
     def snapshot_for(self, receivers: Iterable[Position]) -> dict[str, Tree]:
-        """Copy the state for other workers, without the frozen weights that all of them have loaded."""
-        with self.base.sending_to(position.base for position in receivers):
-            return self.snapshot()
+        """Copy the state for other workers, without the frozen or initial weights that all of them have."""
+        receivers = list(receivers)
+        if not self.progress.step:
+            self._receivers_digests = self._initial_weights.find_shared(
+                at.weights for at in receivers
+            )
+        try:
+            with self.base.sending_to(at.base for at in receivers):
+                return self.snapshot()
+        finally:
+            self._receivers_digests = {}
 
     def snapshot_for_members(self, *, has_run_body: bool) -> dict[str, Tree]:
         """Copy the state for workers that have joined already, without the base that they all have."""
@@ -331,7 +354,7 @@ class WorkerState:
                 tree |= {key: early[key] for key in ("initially_trainable", "trainable")}
         if self.announced_kind and self.before_step is not None:
             tree["before_step"] = self.before_step
-        return self.base.omit(tree)
+        return replace_by_digests(self.base.omit(tree), self._receivers_digests)
 
     def restore(self, tree: dict[str, Tree]) -> None:
         """Load a peer's snapshot.

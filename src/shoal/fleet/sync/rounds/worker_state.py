@@ -19,6 +19,10 @@ class RoundWorkerState(WorkerState):
 
     rounds: SyncDriver
 
+    @property
+    def _sends_own_weights(self) -> bool:
+        return False
+
     def snapshot(self, *, share_frozen: bool = False) -> dict[str, Tree]:
         """Copy the state, substituting the leader's weights and buffers if there is a leader."""
         with self.overlay.suspended():
