@@ -9,7 +9,7 @@ loads the state keeps its own model's values for these tensors.
 
 At the run's start, the same entry stands for the large trainable weights (:class:`InitialWeights`).
 
-A checkpoint holds all weights. Only those of a trainer in 0.8 have this entry.
+A checkpoint holds all weights, except one that :mod:`shoal.migrate.trainers` reads.
 A tensor that has once been found changed or trainable is an ordinary part of every state from then on.
 """
 
