@@ -26,6 +26,7 @@ from shoal.distributed.elastic.nccl import (
     connect,
     is_wanted,
 )
+from shoal.distributed.elastic.peers import MemberLost, RendezvousError
 from shoal.distributed.elastic.process_group import ElasticProcessGroup
 from shoal.errors import ResumableStop, UsageError
 from tests.distributed.elastic.test_process_group import Attempt
@@ -280,6 +281,18 @@ def groups() -> Iterator[list[ElasticProcessGroup]]:
     yield groups
     for group in groups:
         group.close()
+
+
+def test_a_failed_connection_tells_a_lost_member_from_its_own_fault(groups):
+    own, peer = groups
+    own.connect_nccl = mock.Mock(side_effect=RuntimeError("no answer"))
+    with pytest.raises(RendezvousError) as failure:
+        own.connect_gpus()
+    assert not isinstance(failure.value, MemberLost)
+
+    peer.abort()
+    with pytest.raises(MemberLost):
+        own.connect_gpus()
 
 
 def test_completed_kernel_fails_if_a_peer_aborted(groups: list[ElasticProcessGroup]) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from shoal.distributed.control.base import SupervisorState
 from shoal.distributed.elastic import peers, quorum_search, rendezvous
-from shoal.distributed.elastic.peers import RendezvousError
+from shoal.distributed.elastic.peers import MemberLost, RendezvousError
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import PlannedRestart, ResumableStop, UsageError
@@ -146,6 +146,16 @@ def test_a_transfer_that_a_stop_interrupts_causes_no_warning(
         quorum_search.renew(fleet.rendezvous, shrink_only=False, intact=False)
     expected = set() if is_stopping else {"Rendezvous failed: No such snapshot. Retrying."}
     assert set(list_warnings(caplog)) == expected
+
+
+def test_a_member_that_is_lost_while_gpus_connect_causes_no_warning(make, monkeypatch, caplog):
+    fleet = make().start(2)
+    enter = Mock(side_effect=MemberLost("NCCL could not connect the members"))
+    monkeypatch.setattr(fleet.rendezvous, "enter", enter)
+    fleet.quorums += [{"w1": {"position": LATER}}] * 10
+    with pytest.raises(ResumableStop):
+        quorum_search.renew(fleet.rendezvous, shrink_only=False, intact=False)
+    assert enter.called and list_warnings(caplog) == []
 
 
 def test_training_waits_for_the_minimum_and_says_so_once(make, caplog):

@@ -16,7 +16,7 @@ from shoal.distributed.elastic.membership import (
     rejection_reason,
     select_members,
 )
-from shoal.distributed.elastic.peers import RendezvousError, list_present
+from shoal.distributed.elastic.peers import MemberLost, RendezvousError, list_present
 from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.state_server import SourceGone
@@ -211,7 +211,7 @@ class _QuorumSearch:
             # A source that has failed reports its own cause, such as a checkpoint that it refuses.
             log = (
                 _log.info
-                if rendezvous.wants_to_leave() or isinstance(error, SourceGone)
+                if rendezvous.wants_to_leave() or isinstance(error, SourceGone | MemberLost)
                 else _log.warning
             )
             log("Rendezvous failed: %s. Retrying.", error)
